@@ -36,8 +36,8 @@ def _publish_backups() -> None:
         return
     use_prefect_api(api, verbose=False)
 
+    from flows.runtime.overview import publish_backup_overview
     from flows.runtime.prefect.run import PrefectRun
-    from tasks.health.checks.overview import publish_backup_overview
 
     with PrefectRun() as run:
         publish_backup_overview(cluster)

@@ -18,11 +18,7 @@ from tasks.base.output.report import RenderOnly, Report
 from tasks.base.output.units import plural
 from tasks.errors import to_single_line
 from tasks.health.advice.model import Advice
-from tasks.health.checks.promises import describe_reservation
-
-#: Checks whose errors end when the right members are rebuilt or restored.
-_MEMBER_CHECKS = ("member", "membership", "leader", "data")
-_REBUILDING_FLOWS = ("add-member", "replace-member", "disaster-restore")
+from tasks.health.promises import describe_reservation
 
 
 class FindingsReport(Report):
@@ -159,7 +155,7 @@ class CheckReport(FindingsReport):
             yield Text("")
             lines = (self.advice.stake, *self.details) if self.advice.stake else self.details
             yield Notes([Message("  - ", to_single_line(line)) for line in lines])
-        findings = [finding for finding in self.findings if not self._is_symptom(finding)]
+        findings = [finding for finding in self.findings if finding not in self.minor_findings]
         yield self._table_of(finding for finding in findings if finding.level not in ("ok", "skipped"))
         skipped = [Message(f"{finding.check}: ", finding.summary) for finding in findings if finding.level == "skipped"]
         yield Notes(skipped, title="not fully checked:")
@@ -177,7 +173,9 @@ class CheckReport(FindingsReport):
         """Yield the checks that have passed, and the errors that the diagnosis explains."""
         if not self.advice.is_healthy:
             yield self._list_promises()
-        yield self._table_of(finding for finding in self.findings if finding.level == "ok" or self._is_symptom(finding))
+        yield self._table_of(
+            finding for finding in self.findings if finding.level == "ok" or finding in self.minor_findings
+        )
 
     def _render_verdict(self) -> Iterator[Block]:
         """Yield the state and the promises of a cluster whose members need nothing."""
@@ -197,28 +195,14 @@ class CheckReport(FindingsReport):
             tuple((f"{PROMISE_SIGNS[promise.state]} {promise.name}", promise.evidence) for promise in self.promises)
         )
 
-    def _is_symptom(self, finding: Finding) -> bool:
-        """Whether a finding only repeats the diagnosis, or is an error that ends with the advised command."""
-        if finding in self.minor_findings:
-            return True
-        if finding.level != "error" or not self.command:
-            return False
-        is_about_other_member = self.advice.flow != "disaster-restore" and finding.host not in (None, "", *self.members)
-        if finding.check in _MEMBER_CHECKS and self.advice.flow in _REBUILDING_FLOWS and not is_about_other_member:
-            return True
-        return finding.check in ("member", "service") and finding.host in self.members
-
     def _drop_competing_remedy(self, finding: Finding) -> Finding:
         """The finding, without its remedy if that would compete with the advised command.
 
-        That command deals with the members, and warnings can wait for the next check. While members are down, that is
-        why the others have no leader.
+        That command deals with the members, and warnings can wait for the next check.
         """
         if self.advice.is_healthy:
             return finding
-        if finding.check == "leader" and finding.host and self.members:
-            return replace(finding, remedy="")
         if finding.host in self.members and "join" in self.advice.step_kinds:  # only its own tool can add that member
             return replace(finding, remedy="")
-        is_covered = finding.level != "error" or finding.remedy == self.command or finding.check == "service"
+        is_covered = finding.level != "error" or finding.remedy == self.command
         return replace(finding, remedy="") if self.command and is_covered else finding

@@ -11,6 +11,7 @@ from typing import TypeVar
 
 from flows.runtime.approval import approval_needed_error, require_approval
 from flows.runtime.approval_model import ApprovalRequest
+from flows.runtime.overview import announce_change
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message, Options
 from tasks.base.output.progress import emit
@@ -18,7 +19,6 @@ from tasks.base.run import current_run, task
 from tasks.data.cluster.authority import ensure_ca_for_plan, ensure_operator_certificate
 from tasks.data.cluster.locking import Locked
 from tasks.errors import Refused
-from tasks.health.checks.overview import announce_change
 from tasks.machines.install.download import fetch_etcd_releases
 from tasks.machines.plans.executor import run_stages
 from tasks.machines.plans.model import Outcome, Plan, RunContext

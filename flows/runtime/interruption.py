@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from flows.declarations.backups import DisasterRestore
 from flows.declarations.options import FlowOptions
+from flows.runtime.inspection import inspect_health
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Command, Message, join_messages
 from tasks.base.output.events import publish_event
@@ -18,7 +19,6 @@ from tasks.base.run import current_run
 from tasks.data.cluster.state import ClusterState
 from tasks.errors import EtcdFlowsError
 from tasks.health.advice.model import Advice
-from tasks.health.checks.inspection import inspect_health
 from tasks.machines.hosts.lock import wait_for_running_commands
 from tasks.machines.timelines.record import timeline_start_time
 

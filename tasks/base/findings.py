@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from tasks.base.messages import Wording
-from tasks.errors import to_single_line
+from tasks.errors import EtcdFlowsError, to_single_line
 
 FindingLevel = Literal["ok", "skipped", "waived", "warning", "error"]
 
@@ -31,6 +31,43 @@ class Finding:
     def __post_init__(self) -> None:
         for name in ("text", "remedy"):  # they repeat what hosts and members have reported
             object.__setattr__(self, name, to_single_line(getattr(self, name)))
+
+    @classmethod
+    def of(cls, level: FindingLevel, text: Wording, remedy: Wording = "", host: str | None = None) -> Finding:
+        """Create a finding without a name; it gets that of the check that yields it."""
+        return cls(level, "", text, host, remedy)
+
+    @classmethod
+    def ok(cls, text: Wording, host: str | None = None) -> Finding:
+        """Say what was seen to be right."""
+        return cls.of("ok", text, "", host)
+
+    @classmethod
+    def skipped(cls, text: Wording, remedy: Wording = "", host: str | None = None) -> Finding:
+        """Say what was left out."""
+        return cls.of("skipped", text, remedy, host)
+
+    @classmethod
+    def warning(cls, text: Wording, remedy: Wording = "", host: str | None = None) -> Finding:
+        """Say what works, but needs attention."""
+        return cls.of("warning", text, remedy, host)
+
+    @classmethod
+    def error(cls, text: Wording, remedy: Wording = "", host: str | None = None) -> Finding:
+        """Say what does not work, or will soon fail."""
+        return cls.of("error", text, remedy, host)
+
+    @classmethod
+    def from_error(
+        cls, level: FindingLevel, error: EtcdFlowsError, prefix: str = "", host: str | None = None
+    ) -> Finding:
+        """Report an error, with its remedy."""
+        return cls.of(level, prefix + error.message if prefix else error.message, error.remedy or "", host)
+
+    @property
+    def is_problem(self) -> bool:
+        """Whether it is a warning or an error."""
+        return self.level in ("warning", "error")
 
     @property
     def summary(self) -> Wording:

@@ -11,10 +11,9 @@ from typing import Any
 import pytest
 import yaml
 
+from flows.runtime.inspection import inspect_health
 from tasks.base.config.load import load_cluster
 from tasks.base.run import Run
-from tasks.health.checks.backups import assess_backups
-from tasks.health.checks.inspection import inspect_health
 from tasks.machines.ssh.shell import close_all_connections
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
@@ -32,6 +31,7 @@ from tests.support.cli.cluster_cli import (
     wait_for_crash_loop,
 )
 from tests.support.cli.fixtures import MakeProduct
+from tests.support.members.verdicts import check_backups
 
 pytestmark = pytest.mark.extended  # a cluster of its own
 
@@ -223,7 +223,7 @@ def test_members_that_restart_during_a_check_are_not_taken_for_reset(trio: Runni
             inspection = inspect_health(load_cluster(trio.product.file).cluster)
             for host in trio.hosts:
                 host.exec("systemctl stop etcd")
-            backups = assess_backups(inspection)
+            backups = check_backups(inspection)
     finally:
         close_all_connections()
     assert [finding.level for finding in backups.findings if finding.check == "backups"] == ["ok"]

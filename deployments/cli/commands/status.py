@@ -15,7 +15,7 @@ import click
 from deployments.cli.cluster_files import discover_cluster_files, use_cluster_file
 from deployments.cli.command_builder import CommandWithExamples, json_option
 from deployments.cli.output import print_report
-from flows.check_cluster import judge_cluster
+from flows.runtime.inspection import inspect_health, judge_cluster
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import NO_CLUSTER, Command, Message, Wording, join_messages
 from tasks.base.output.blocks import Block, CommandLine, Table, Text, Tone
@@ -25,10 +25,9 @@ from tasks.base.output.units import format_age, format_duration, format_size
 from tasks.base.run import Run
 from tasks.data.snapshots.format.marks import VerificationLevel
 from tasks.errors import EtcdFlowsError, InputError
-from tasks.health.checks.inspection import inspect_health
-from tasks.health.checks.summary import find_backup_figures, read_member_figures
-from tasks.health.checks.survival import MIN_MEMBERS_TO_SURVIVE
-from tasks.health.checks.verdict import Verdict
+from tasks.health.promises import MIN_MEMBERS_TO_SURVIVE
+from tasks.health.summary import find_backup_figures, read_member_figures
+from tasks.health.verdict import Verdict
 from tasks.machines.etcd.connect import list_member_endpoints
 
 #: Seconds between two refreshes with ``--watch``. Each is a check, in which small databases are hashed.
@@ -71,19 +70,19 @@ class ClusterStatus(ReportPart):
     @classmethod
     def from_verdict(cls, verdict: Verdict, argument: str) -> ClusterStatus:
         """Describe a cluster that was checked; ``argument`` is how commands name it."""
-        inspection, advice, now = verdict.inspection, verdict.advice, time.time()
-        figures = read_member_figures(inspection)
-        latest, drill = find_backup_figures(verdict.backups.stores.catalogs)
+        observation, advice, now = verdict.observation, verdict.advice, time.time()
+        figures = read_member_figures(observation)
+        latest, drill = find_backup_figures(observation.catalogs)
         attention: list[Wording] = [] if advice.is_healthy else [advice.summary]
         attention += [doubt.evidence for doubt in verdict.doubts]
-        attention += [finding.summary for finding in verdict.select_news(verdict.findings)]
+        attention += [finding.summary for _, finding in verdict.list_news(verdict.results)]
         return cls(
-            cluster=inspection.cluster.name,
+            cluster=observation.cluster.name,
             state=verdict.health,
             promises=verdict.promises,
             diagnosis=advice.diagnosis,
-            members=len(inspection.cluster.members),
-            responding=len(inspection.views),
+            members=len(observation.cluster.members),
+            responding=len(observation.views),
             version=figures.version,
             db_bytes=figures.db_bytes,
             quota_bytes=figures.quota_bytes,
@@ -196,9 +195,9 @@ def read_cluster_status(cluster_name: str) -> ClusterStatus:
 
 
 def _judge_with_or_without_ssh(cluster: Cluster) -> Verdict:
-    inspection = inspect_health(cluster)
-    if not cluster.hosts or inspection.facts:
-        return judge_cluster(inspection)
+    observation = inspect_health(cluster)
+    if not cluster.hosts or observation.facts:
+        return judge_cluster(observation)
     without_hosts = replace(cluster, hosts=(), endpoints=list_member_endpoints(cluster))
     doubts = [Promise("can be restored", "unknown", _NO_SSH)]
     if len(cluster.hosts) >= MIN_MEMBERS_TO_SURVIVE:

@@ -1,6 +1,6 @@
 """The five promises that "healthy" stands for, as all reports, pages and events show them (design.md#promises). Pure.
 
-:mod:`tasks.health.checks.promises` judges them.
+:mod:`tasks.health.promises` judges them.
 """
 
 from __future__ import annotations
@@ -18,10 +18,11 @@ PromiseState = Literal["broken", "unknown", "not made", "kept"]
 ClusterHealth = Literal["healthy", "backups degraded", "degraded", "no quorum", "unknown"]
 
 PROMISE_NAMES: tuple[PromiseName, ...] = get_args(PromiseName)
+SERVES, SURVIVES, HAS_DATA, IS_BACKED_UP, CAN_BE_RESTORED = PROMISE_NAMES
 PROMISE_SIGNS: dict[PromiseState, str] = {"kept": "✓", "broken": "✗", "unknown": "?", "not made": "-"}
 #: Explains a column of :func:`format_promise_signs`.
 PROMISE_LEGEND = f"promises: {', '.join(PROMISE_NAMES)} (✓ kept, ✗ broken, ? unknown, - not made)"
-_BACKUP_PROMISES = ("is backed up", "can be restored")
+BACKUP_PROMISES = (IS_BACKED_UP, CAN_BE_RESTORED)
 
 
 @dataclass(frozen=True)
@@ -57,7 +58,7 @@ def combine_promises(judgements: Sequence[Promise], reason: Wording = "not check
 
 def summarize_promises(promises: Sequence[Promise]) -> ClusterHealth:
     """Return what these promises amount to, in a word or two."""
-    member_states = {promise.state for promise in promises if promise.name not in _BACKUP_PROMISES}
+    member_states = {promise.state for promise in promises if promise.name not in BACKUP_PROMISES}
     if "broken" in member_states:
         return "degraded"
     if "unknown" in member_states:

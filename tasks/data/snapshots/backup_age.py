@@ -7,6 +7,7 @@ from itertools import islice, pairwise
 
 from cronsim import CronSim, CronSimError
 
+from tasks.base.config.cluster import Cluster
 from tasks.errors import InputError
 
 #: Clocks that are synchronized by NTP differ by less. A larger value would hide a wrong order of frequent backups.
@@ -49,3 +50,15 @@ def max_backup_age_for_cron(cron: str) -> timedelta:
         ) from None
     longest = max((later - earlier for earlier, later in pairwise(runs)), default=timedelta(days=1))
     return longest + max(longest * OVERDUE_MARGIN_RATIO, MIN_OVERDUE_MARGIN)
+
+
+#: Maximum age of the newest backup without a schedule, in seconds: one backup a day, and half a day of tolerance.
+UNSCHEDULED_MAX_BACKUP_AGE = 1.5 * 86400
+
+
+def max_backup_age_seconds(cluster: Cluster) -> float:
+    """Maximum age of the newest listed backup, in seconds."""
+    if cluster.monitoring and cluster.monitoring.alerts.backup_age is not None:
+        return cluster.monitoring.alerts.backup_age.total_seconds()
+    schedule = cluster.snapshots.schedule
+    return max_backup_age_for_cron(schedule).total_seconds() if schedule else UNSCHEDULED_MAX_BACKUP_AGE

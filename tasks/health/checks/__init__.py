@@ -1,1 +1,1 @@
-"""check-cluster and the status of all clusters: checks that only read and return findings, and their publication."""
+"""The checks, one module for each subject. Each module declares its own in ``CHECKS``."""

@@ -14,6 +14,7 @@ from tasks.base.findings import Finding
 from tasks.base.local.durable import remove_durably
 from tasks.base.local.state_dir import cluster_state_dir, write_file_atomically
 from tasks.base.messages import Command, Message, Wording
+from tasks.base.output.promises import HAS_DATA
 from tasks.base.run import task
 from tasks.data.cluster.hashes import (
     HashesByMember,
@@ -29,7 +30,9 @@ from tasks.data.copies.host_copies import read_running_members
 from tasks.errors import EtcdFlowsError, PkiError
 from tasks.health.advice.data import COMPARE_KEYS
 from tasks.health.advice.evidence import DataDifference, DataSide
-from tasks.health.checks.inspection import HealthInspection
+from tasks.health.checks.members import ends_with_rebuild
+from tasks.health.model import Check
+from tasks.health.observe import Observation, everything, fact
 from tasks.machines.etcd.members import HashKV, cluster_with_running_settings, count_voters, may_hash_all_data
 
 #: File in the state directory. While it exists, each check is a full one, so that none reports a false recovery.
@@ -55,23 +58,21 @@ class _MemberComparison(NamedTuple):
     different_hashes: HashesByMember | None = None
 
 
+@fact
 @task("compare-data")
-def assess_data(inspection: HealthInspection, *, deep: bool) -> DataCheck:
+def compare_members(observation: Observation) -> DataCheck:
     """Compare the members' data.
 
     etcd may not notice a difference: the first member of kubeadm, if emptied, starts with the ids that it had before,
     and then follows the leader with other data.
-
-    Args:
-        deep: Compare all of it, even if that stalls the clients of a large database.
     """
     # A member that does not serve is rebuilt only from members that agree.
-    member_to_rebuild = inspection.evidence.member_to_rebuild
-    needs_answer = bool(member_to_rebuild) and member_to_rebuild not in inspection.views
-    findings, hashes = _compare_data(inspection, deep=deep, needs_answer=needs_answer)
+    member_to_rebuild = observation.evidence.member_to_rebuild
+    needs_answer = bool(member_to_rebuild) and member_to_rebuild not in observation.views
+    findings, hashes = _compare_data(observation, needs_answer=needs_answer)
     if hashes is None:
         return DataCheck(findings)
-    sides = _find_sides(inspection.state, hashes) if inspection.state else []
+    sides = _find_sides(observation.state, hashes) if observation.state else []
     return DataCheck(findings, DataDifference(findings[0], tuple(sides)))
 
 
@@ -97,7 +98,7 @@ def _find_sides(state: ClusterState, hashes: HashesByMember) -> list[DataSide]:
     return sides
 
 
-def _compare_data(inspection: HealthInspection, *, deep: bool, needs_answer: bool) -> _MemberComparison:
+def _compare_data(observation: Observation, *, needs_answer: bool) -> _MemberComparison:
     """Compare the hashes of the members' keys at one revision. There is no finding if fewer than two serve.
 
     Members that serve as another cluster are left out: they may lack that revision, and have advice of their own.
@@ -105,36 +106,36 @@ def _compare_data(inspection: HealthInspection, *, deep: bool, needs_answer: boo
     Args:
         needs_answer: Whether the advice depends on it, so that full hashes are needed if there are no others.
     """
-    names = inspection.state.serving_members if inspection.state else tuple(inspection.views)
+    names = observation.state.serving_members if observation.state else tuple(observation.views)
     if len(names) < 2:
         return _MemberComparison([])
-    cluster = inspection.cluster
-    if inspection.state:
-        cluster = cluster_with_running_settings(cluster, inspection.facts)
+    cluster = observation.cluster
+    if observation.state:
+        cluster = cluster_with_running_settings(cluster, observation.facts)
     members = [cluster.member(name) for name in names]
-    statuses = {name: inspection.views[name].status for name in names}
+    statuses = {name: observation.views[name].status for name in names}
     db_bytes = max(status.db_bytes for status in statuses.values())
     different_compaction_hashes = None
     try:
-        if not may_hash_all_data(db_bytes, is_required=deep or _have_members_differed(cluster)):
+        if not may_hash_all_data(db_bytes, is_required=observation.is_deep or _have_members_differed(cluster)):
             compaction_hashes = get_compaction_hashes(members)
             if len(set(compaction_hashes.values())) > 1:  # a member's data is to be replaced if it still differs
                 different_compaction_hashes = compaction_hashes
             elif len(compaction_hashes) == len(names) or not needs_answer:
-                return _MemberComparison(_describe_compaction_check(inspection, names, compaction_hashes))
+                return _MemberComparison(_describe_compaction_check(observation, names, compaction_hashes))
         hashes = get_full_hashes(members, statuses) or different_compaction_hashes
     except EtcdFlowsError as error:
-        finding = Finding("warning", "data", Message("not compared: ", error.message), error.host, error.remedy or "")
+        finding = Finding.from_error("warning", error, "not compared: ", host=error.host)
         return _MemberComparison([finding])
     if hashes is None:
         text = "not compared: a compaction came in between in each attempt"
-        return _MemberComparison([Finding("warning", "data", text, None, build_deep_check_command(cluster))])
+        return _MemberComparison([Finding.warning(text, build_deep_check_command(cluster))])
     if not may_hash_all_data(db_bytes):
         _note_whether_members_differ(cluster, hashes)
     if has_equal_hashes(hashes):
         text = f"all members have the same data at revision {hashes[names[0]].revision}"
-        return _MemberComparison([Finding("ok", "data", text)])
-    return _MemberComparison([_describe_difference(inspection, hashes)], hashes)
+        return _MemberComparison([Finding.ok(text)])
+    return _MemberComparison([_describe_difference(observation, hashes)], hashes)
 
 
 def _have_members_differed(cluster: Cluster) -> bool:
@@ -153,39 +154,35 @@ def _note_whether_members_differ(cluster: Cluster, hashes: HashesByMember) -> No
             write_file_atomically(path, b"", 0o600)
 
 
-def _describe_compaction_check(
-    inspection: HealthInspection, names: Sequence[str], hashes: HashesByMember
-) -> list[Finding]:
+def _describe_compaction_check(observation: Observation, names: Sequence[str], hashes: HashesByMember) -> list[Finding]:
     """Say what the equal hashes of the last compaction show, and what they don't."""
-    deep_check = build_deep_check_command(inspection.cluster)
+    deep_check = build_deep_check_command(observation.cluster)
     if lacking_names := [name for name in names if name not in hashes]:
         text = (
             f"not compared: no hash of a compaction is known for {', '.join(lacking_names)}, as after a restart, and "
             "a full hash of a database of this size would stall clients"
         )
-        return [Finding("warning", "data", text, None, deep_check)]
+        return [Finding.warning(text, deep_check)]
     revision = hashes[names[0]].revision
     return [
-        Finding("ok", "data", f"all members had the same data at their last compaction, at revision {revision}"),
-        Finding(
-            "skipped", "data", f"compared only up to the last compaction, at revision {revision}", None, deep_check
-        ),
+        Finding.ok(f"all members had the same data at their last compaction, at revision {revision}"),
+        Finding.skipped(f"compared only up to the last compaction, at revision {revision}", deep_check),
     ]
 
 
-def _describe_difference(inspection: HealthInspection, hashes: HashesByMember) -> Finding:
-    cluster = inspection.cluster
-    if _are_separate_clusters(inspection, hashes):  # none of them is outvoted
+def _describe_difference(observation: Observation, hashes: HashesByMember) -> Finding:
+    cluster = observation.cluster
+    if _are_separate_clusters(observation, hashes):  # none of them is outvoted
         text = f"{', '.join(hashes)} are not one cluster, and each may have writes that the others lack"
         joining = (
             "stop clients from writing, and store the data of each (`etcdctl snapshot save`). Then choose the cluster "
             "to keep, and add the others to it without data (`etcdctl member add`); or give each its own cluster file"
         )
-        return Finding("error", "data", text, None, joining)
-    names = find_diverged_members(hashes, count_voters(inspection.views[min(hashes)].members))
+        return Finding.error(text, joining)
+    names = find_diverged_members(hashes, count_voters(observation.views[min(hashes)].members))
     if not names:
         text = "the members have different data, without a majority"
-        return Finding("error", "data", text, None, _format_no_majority_remedy(inspection))
+        return Finding.error(text, _format_no_majority_remedy(observation))
     if cluster.hosts:
         remedy: Wording = build_member_command(cluster, "replace-member", names[0])
     else:
@@ -197,21 +194,39 @@ def _describe_difference(inspection: HealthInspection, hashes: HashesByMember) -
             ". Then remove it (`etcdctl member remove`), clear the alarm if there is one (`etcdctl alarm disarm`), "
             "and add it again without data",
         )
-    return Finding("error", "data", f"the data on {', '.join(names)} differs from the majority", names[0], remedy)
+    return Finding.error(f"the data on {', '.join(names)} differs from the majority", remedy, host=names[0])
 
 
-def _are_separate_clusters(inspection: HealthInspection, hashes: HashesByMember) -> bool:
+def _are_separate_clusters(observation: Observation, hashes: HashesByMember) -> bool:
     """Whether cluster ids differ, or one member id has different data, as after starts with etcd's defaults."""
-    statuses = {name: inspection.views[name].status for name in hashes}
+    statuses = {name: observation.views[name].status for name in hashes}
     member_ids = {status.member_id for status in statuses.values()}
     ids_with_hashes = {(status.member_id, hashes[name]) for name, status in statuses.items()}
     return len({status.cluster_id for status in statuses.values()}) > 1 or len(ids_with_hashes) > len(member_ids)
 
 
-def _format_no_majority_remedy(inspection: HealthInspection) -> str:
-    if inspection.state:  # the advice offers the data of each member
+def _format_no_majority_remedy(observation: Observation) -> str:
+    if observation.state:  # the advice offers the data of each member
         return COMPARE_KEYS
     return (
         f"{COMPARE_KEYS}. Store the data of each (`etcdctl snapshot save`). Then remove those with wrong data, one by "
         "one, clear the alarm if there is one (`etcdctl alarm disarm`), and add them again without data"
     )
+
+
+def _data_findings(observation: Observation) -> list[Finding]:
+    return compare_members(observation).findings
+
+
+CHECKS = (
+    Check(
+        "data",
+        everything,
+        _data_findings,
+        shows=HAS_DATA,
+        error_breaks=(HAS_DATA,),
+        warning_doubts=(HAS_DATA,),
+        is_diagnosed=True,
+        repeats_advice=ends_with_rebuild,
+    ),
+)

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 
-from tasks.base.config.cluster import Cluster, Host
+from tasks.base.config.cluster import Host
 from tasks.base.findings import Finding, FindingLevel
 from tasks.base.messages import Command, Message
+from tasks.base.output.promises import SURVIVES
 from tasks.data.cluster.clocks import CORRECT_CLOCKS, describe_clock_offsets, find_clock_offsets
-from tasks.errors import EtcdFlowsError, describe_host_errors
+from tasks.errors import describe_host_errors
+from tasks.health.advice.model import Advice
+from tasks.health.model import Check
+from tasks.health.observe import Observation, each_host, everything
 from tasks.machines.etcd.health import DISK_FREE_ERROR_BYTES, DISK_FREE_WARNING_BYTES
 from tasks.machines.hosts.facts import HostFacts, package_purge_findings
 from tasks.machines.hosts.kinds import get_host_kind, see_log_remedy
@@ -18,59 +22,60 @@ from tasks.machines.install.host_steps import has_force_new_cluster
 MAX_CLOCK_DRIFT_SECONDS = 1.0
 
 
-def host_health_findings(
-    cluster: Cluster, facts: Mapping[str, HostFacts], errors: Mapping[str, EtcdFlowsError]
-) -> list[Finding]:
-    """Return findings about the reachability, service, disk and clock of every host."""
-    findings: list[Finding] = []
-    problems = describe_host_errors(errors)
-    for host in cluster.hosts:
-        if host.name in errors:
-            remedy = errors[host.name].remedy or ""
-            findings.append(Finding("error", "reachable", problems[host.name], host.name, remedy))
-            continue
-        host_facts = facts[host.name]
-        findings += [
-            _service_finding(host, host_facts),
-            _disk_finding(host, host_facts),
-            *package_purge_findings(host.paths.data_dir, host_facts),
-        ]
-        if has_force_new_cluster(host, host_facts):
-            text = "ETCD_FORCE_NEW_CLUSTER is set: on restart, etcd forgets the other members, and writes are lost"
-            findings.append(Finding("error", "settings", text, host.name, f"delete it from {host.paths.env_file} now"))
-    findings += _clock_findings(facts)
-    return findings
+def _reachability_findings(observation: Observation) -> Iterator[Finding]:
+    errors = observation.evidence.state.host_errors
+    for name, problem in describe_host_errors(errors).items():
+        yield Finding.error(problem, errors[name].remedy or "", name)
+
+
+def _is_advised_to_unblock(finding: Finding, advice: Advice, observation: Observation) -> bool:
+    return finding.host in advice.members and finding.host in observation.evidence.state.blocking_errors
+
+
+def _is_advised_to_start(finding: Finding, advice: Advice, _observation: Observation) -> bool:
+    return finding.level == "error" and bool(advice.command) and finding.host in advice.members
+
+
+def _forced_cluster_findings(host: Host, facts: HostFacts) -> Iterator[Finding]:
+    if has_force_new_cluster(host, facts):
+        text = "ETCD_FORCE_NEW_CLUSTER is set: on restart, etcd forgets the other members, and writes are lost"
+        yield Finding.error(text, f"delete it from {host.paths.env_file} now")
+
+
+def _purge_findings(host: Host, facts: HostFacts) -> tuple[Finding, ...]:
+    return package_purge_findings(host.paths.data_dir, facts)
 
 
 def _service_finding(host: Host, facts: HostFacts) -> Finding:
     service = facts.service
     if not service.running:
         reason = f": {service.failure}" if service.failure else ""
-        return Finding("error", "service", f"etcd is {service.active}{reason}", host.name, see_log_remedy(host))
+        return Finding.error(f"etcd is {service.active}{reason}", see_log_remedy(host))
     if not service.enabled:
         remedy = Message("to enable it: ", Command("bootstrap-cluster"))
-        return Finding("warning", "service", "etcd is running, but will not start at boot", host.name, remedy)
+        return Finding.warning("etcd is running, but will not start at boot", remedy)
     boot = get_host_kind(host).enabled_note
-    return Finding("ok", "service", f"etcd is running (pid {service.main_pid}){boot}", host.name)
+    return Finding.ok(f"etcd is running (pid {service.main_pid}){boot}")
 
 
 def _disk_finding(host: Host, facts: HostFacts) -> Finding:
     free = facts.data_dir.free_bytes
     if free is None:
-        return Finding("warning", "disk", f"free space of {host.paths.data_dir} is unknown", host.name)
+        return Finding.warning(f"free space of {host.paths.data_dir} is unknown")
     free_text = f"{free / (1 << 30):.1f} GiB" if free >= 1 << 30 else f"{free >> 20} MiB"
     text = f"{free_text} free for {host.paths.data_dir}"
     if free >= DISK_FREE_WARNING_BYTES:
-        return Finding("ok", "disk", text, host.name)
+        return Finding.ok(text)
     level: FindingLevel = "error" if free < DISK_FREE_ERROR_BYTES else "warning"
     prune = Command("prune-data-dirs", "--plan")
     remedy = Message(
         "free up disk space (", prune.in_backticks, " shows old data): etcd stops when it can't write its log"
     )
-    return Finding(level, "disk", text, host.name, remedy)
+    return Finding.of(level, text, remedy)
 
 
-def _clock_findings(facts: Mapping[str, HostFacts]) -> Iterator[Finding]:
+def _clock_findings(observation: Observation) -> Iterator[Finding]:
+    facts = observation.facts
     facts_with_clock = {name: host_facts for name, host_facts in facts.items() if host_facts.clock_offset is not None}
     if not facts_with_clock:
         return
@@ -80,15 +85,30 @@ def _clock_findings(facts: Mapping[str, HostFacts]) -> Iterator[Finding]:
     accuracy = facts_with_clock[slowest].clock_error + facts_with_clock[fastest].clock_error
     if spread - accuracy > MAX_CLOCK_DRIFT_SECONDS:
         text = f"the clocks of {slowest} and {fastest} are {spread:.1f} s apart"
-        yield Finding(
-            "warning",
-            "clock",
-            text,
-            fastest,
-            "synchronize all hosts with the same time servers (chrony, systemd-timesyncd)",
+        yield Finding.warning(
+            text, "synchronize all hosts with the same time servers (chrony, systemd-timesyncd)", host=fastest
         )
     elif common_offsets := find_clock_offsets(facts_with_clock):
         text = f"{describe_clock_offsets(common_offsets, facts_with_clock)}, so ages of backups may be wrong"
-        yield Finding("warning", "clock", text, None, f"here and on a host, {CORRECT_CLOCKS}")
+        yield Finding.warning(text, f"here and on a host, {CORRECT_CLOCKS}")
     else:
-        yield Finding("ok", "clock", f"clocks agree within {max(spread, 0):.2f} s (accurate to {accuracy:.2f} s)")
+        yield Finding.ok(f"clocks agree within {max(spread, 0):.2f} s (accurate to {accuracy:.2f} s)")
+
+
+CHECKS = (
+    Check(
+        "reachable", everything, _reachability_findings, error_breaks=(SURVIVES,), repeats_advice=_is_advised_to_unblock
+    ),
+    Check(
+        "service",
+        each_host,
+        _service_finding,
+        error_breaks=(SURVIVES,),
+        warning_breaks=(SURVIVES,),
+        repeats_advice=_is_advised_to_start,
+    ),
+    Check("disk", each_host, _disk_finding, error_breaks=(SURVIVES,)),
+    Check("data-dir/package", each_host, _purge_findings),
+    Check("settings", each_host, _forced_cluster_findings, error_breaks=(SURVIVES,)),
+    Check("clock", everything, _clock_findings),
+)

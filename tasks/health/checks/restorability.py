@@ -6,12 +6,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 
 from tasks.base.config.cluster import Cluster
-from tasks.base.findings import Finding, FindingLevel
+from tasks.base.findings import Finding
 from tasks.base.local.state_dir import cluster_state_dir, local_command_lock_path
-from tasks.base.messages import Command, Message, Options, Wording
-from tasks.base.overrides import Override
+from tasks.base.messages import Command, Message, Wording
+from tasks.base.output.promises import CAN_BE_RESTORED
 from tasks.data.cluster.authority import find_ca_fingerprints, list_snapshots_with_ca
-from tasks.data.cluster.needs import check_any_store_writable, check_snapshot_keys, collect_error
+from tasks.data.cluster.state import ClusterState
 from tasks.data.snapshots.bundle.recovery_bundle import describe_bundle_damage
 from tasks.data.snapshots.catalog import Catalog
 from tasks.data.snapshots.format.signing import (
@@ -22,99 +22,35 @@ from tasks.data.snapshots.format.signing import (
 )
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
-from tasks.data.snapshots.verify.findings import RESTORE_CHECK
+from tasks.data.snapshots.verify.findings import drill_findings, stored_backup_findings
 from tasks.errors import EtcdFlowsError
-from tasks.health.checks.inspection import HealthInspection
+from tasks.health.model import Check
+from tasks.health.observe import Observation, healthy_state, stored_catalogs
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.pki.authority import load_ca
 from tasks.machines.pki.plan import missing_ca_key_remedy, plan_certificates
-from tasks.machines.releases.etcd_tools import locate_etcd_release
-from tasks.machines.releases.etcd_versions import parse_version
-from tasks.operations.restore.checks import predict_restore_errors
-from tasks.operations.restore.hooks import check_hook_secrets
 
 
-def restorability_findings(inspection: HealthInspection, catalogs: Sequence[Catalog]) -> list[Finding]:
-    """Report what would stop a restore on this machine, on the hosts, or on a second machine.
-
-    Args:
-        catalogs: The catalogs of the stores that could be read, with this cluster's snapshots.
-    """
-    cluster, facts = inspection.cluster, inspection.facts
-    if not cluster.snapshots.stores:
-        return []
-    findings = [_to_finding("warning", error) for error in _list_missing_needs(cluster)]
-    findings += _refusal_findings(inspection, catalogs)
-    findings += _certificate_findings(inspection)
-    try:
-        findings += _unlisted_key_findings(cluster)
-        findings += bundle_findings(cluster, facts, catalogs)
-    except EtcdFlowsError as error:
-        findings.append(_to_finding("warning", error))
-    return list(dict.fromkeys(findings))
-
-
-def _to_finding(level: FindingLevel, error: EtcdFlowsError) -> Finding:
-    return Finding(
-        level, RESTORE_CHECK, Message("a restore could not start: ", error.message), error.host, error.remedy or ""
-    )
-
-
-def _refusal_findings(inspection: HealthInspection, catalogs: Sequence[Catalog]) -> Iterator[Finding]:
-    """Yield what would refuse a restore of the newest backup, or of the next one if that has to be taken first.
-
-    That is only looked for if the members need nothing else.
-    """
-    state = inspection.state
-    if state is None or state.quorum is None or not inspection.advice.is_healthy:
-        return
-    version = state.quorum.versions[0]
-    backups = [catalog.newest_backup for catalog in catalogs if catalog.newest_backup]
-    manifest = max(backups, key=lambda backup: backup.taken_at).manifest if backups else None
-    if manifest is None:
-        errors = predict_restore_errors(state, "the first backup", version, state.quorum.db_bytes)
-    elif parse_version(manifest.etcd_version or version)[:2] < parse_version(version)[:2]:
-        text = Message(
-            f"the newest backup is from before the upgrade to etcd {version}, so its restore needs ",
-            Options("--accept", Override.OTHER_VERSION),
-        )
-        yield Finding("warning", RESTORE_CHECK, text, None, Command("snapshot-backup", cluster=state.cluster))
-        errors = predict_restore_errors(state, "the next backup", version, state.quorum.db_bytes)
-    else:
-        errors = predict_restore_errors(state, manifest.id, manifest.etcd_version, manifest.db_bytes)
-    for error in errors:
-        yield _to_finding("error", error)
-
-
-def _certificate_findings(inspection: HealthInspection) -> Iterator[Finding]:
+def _certificate_findings(state: ClusterState) -> Iterator[Finding]:
     """A restore issues the certificates that the hosts lack; other machines get the CA only from encrypted backups."""
-    cluster = inspection.cluster
-    if inspection.state is None or not inspection.advice.is_healthy or cluster.snapshots.encryption.enabled:
+    cluster = state.cluster
+    if not cluster.snapshots.stores or cluster.snapshots.encryption.enabled:
         return
     try:
-        plan_certificates(cluster, inspection.facts, None, now=datetime.now(UTC))
+        plan_certificates(cluster, state.facts, None, now=datetime.now(UTC))
     except EtcdFlowsError as error:
         text = Message("on a machine without the CA, a restore would be refused: ", error.message)
-        yield Finding("warning", RESTORE_CHECK, text, None, Command("bootstrap-cluster", cluster=cluster))
-
-
-def _list_missing_needs(cluster: Cluster) -> list[EtcdFlowsError]:
-    errors = collect_error(lambda: check_snapshot_keys(cluster))
-    errors += collect_error(lambda: check_any_store_writable(cluster))
-    if cluster.hosts:
-        errors += collect_error(lambda: check_hook_secrets(cluster))
-        errors += collect_error(lambda: locate_etcd_release(cluster.release))
-    return errors
+        yield Finding.warning(text, Command("bootstrap-cluster", cluster=cluster))
 
 
 def _unlisted_key_findings(cluster: Cluster) -> Iterator[Finding]:
     key = load_signing_key(cluster)
     if key and not is_listed_machine(cluster):
-        yield Finding("warning", RESTORE_CHECK, UNLISTED_KEY_PROBLEM, None, format_line_to_add(cluster, key))
+        yield Finding.warning(UNLISTED_KEY_PROBLEM, format_line_to_add(cluster, key))
     elif key is None and _has_taken_backups(cluster):
         text = f"the signing key in {cluster.pki.state_dir} is gone, so other machines would ignore the next backups"
         remedy = Message("create one, and add the line that this prints: ", Command("snapshots key", cluster=cluster))
-        yield Finding("warning", RESTORE_CHECK, text, None, remedy)
+        yield Finding.warning(text, remedy)
 
 
 def _has_taken_backups(cluster: Cluster) -> bool:
@@ -133,7 +69,7 @@ def bundle_findings(cluster: Cluster, facts: Mapping[str, HostFacts], catalogs: 
         for newest in (catalog.newest_backup for catalog in catalogs):
             if newest and (damage := describe_bundle_damage(newest, stores[newest.store])):
                 text = f"the newest backup in {newest.store}, {newest.id}: {damage}"
-                yield Finding("warning", RESTORE_CHECK, text, None, Command("snapshot-backup", cluster=cluster))
+                yield Finding.warning(text, Command("snapshot-backup", cluster=cluster))
         yield from _ca_findings(cluster, facts, catalogs, stores)
 
 
@@ -158,15 +94,15 @@ def _ca_findings(
     intact_ids = (entry.id for entry in snapshots if not describe_bundle_damage(entry, stores[entry.store]))
     bundled_id = next(intact_ids, "")
     if bundled_id in newest_ids:
-        yield Finding("ok", RESTORE_CHECK, "the CA is in the recovery bundle of the newest backup")
+        yield Finding.ok("the CA is in the recovery bundle of the newest backup")
     elif is_here and cluster.snapshots.encryption.enabled:
         places = f"{directory} and in backups up to {bundled_id}" if bundled_id else directory
         text = f"the CA is only in {places}, until the next backup from this machine"
-        yield Finding("skipped", RESTORE_CHECK, text, None, Command("snapshot-backup", cluster=cluster))
+        yield Finding.skipped(text, Command("snapshot-backup", cluster=cluster))
     elif is_here:
         text = "whether the CA would survive this machine is unknown: only encrypted backups contain it"
         remedy: Wording = f"keep a copy of {directory} outside your data centre, or set snapshots.encryption"
-        yield Finding("skipped", RESTORE_CHECK, text, None, remedy)
+        yield Finding.skipped(text, remedy)
     elif bundled_id:
         text = f"the CA's key is not in {directory}, and only in backups up to {bundled_id}, which will expire"
         bundle = Command("snapshots bundle", "found", "--snapshot", bundled_id, cluster=cluster)
@@ -175,10 +111,47 @@ def _ca_findings(
             bundle.in_backticks,
             ", and copy ca.crt and ca.key from found/state to the machine that takes the backups",
         )
-        yield Finding("warning", RESTORE_CHECK, text, None, remedy)
+        yield Finding.warning(text, remedy)
     else:
         text = (
             f"the CA's key is neither in {directory} nor in a backup, so reinstalled hosts could not get certificates"
         )
         remedy = missing_ca_key_remedy(cluster.with_only_hosts(facts), facts)
-        yield Finding("warning", RESTORE_CHECK, text, None, remedy)
+        yield Finding.warning(text, remedy)
+
+
+def cluster_with_stores(observation: Observation) -> Iterator[tuple[Cluster]]:
+    """Yield the cluster file, if it has a store."""
+    if observation.cluster.snapshots.stores:
+        yield (observation.cluster,)
+
+
+def _hosts_and_catalogs(
+    observation: Observation,
+) -> Iterator[tuple[Cluster, Mapping[str, HostFacts], Sequence[Catalog]]]:
+    if observation.cluster.snapshots.stores:
+        yield observation.cluster, observation.facts, observation.catalogs
+
+
+_RESTORE = (CAN_BE_RESTORED,)
+CHECKS = (
+    Check(
+        "restore/drill",
+        stored_catalogs,
+        drill_findings,
+        selections=("stores",),
+        error_breaks=_RESTORE,
+        warning_breaks=_RESTORE,
+    ),
+    Check(
+        "restore/backups",
+        stored_catalogs,
+        stored_backup_findings,
+        selections=("stores",),
+        error_breaks=_RESTORE,
+        warning_breaks=_RESTORE,
+    ),
+    Check("restore/certificates", healthy_state, _certificate_findings, warning_breaks=_RESTORE),
+    Check("restore/signing-key", cluster_with_stores, _unlisted_key_findings, warning_breaks=_RESTORE),
+    Check("restore/bundle", _hosts_and_catalogs, bundle_findings, warning_breaks=_RESTORE),
+)

@@ -21,7 +21,7 @@ from tasks.base.local import state_dir as store
 from tasks.base.local.no_links import open_regular_file
 from tasks.base.polling import poll_for
 from tasks.data.copies.lost_keys import list_reported_lost_keys
-from tasks.data.snapshots.backup_age import CLOCK_SKEW_TOLERANCE, max_backup_age_for_cron
+from tasks.data.snapshots.backup_age import CLOCK_SKEW_TOLERANCE, max_backup_age_seconds
 from tasks.data.snapshots.catalog import Catalog
 from tasks.data.snapshots.format.marks import VERIFICATION_LEVELS
 from tasks.data.snapshots.verify.drills import list_recorded_drills
@@ -177,18 +177,6 @@ def _is_outdated(samples: Iterable[MetricSample], update: MetricUpdate) -> bool:
     known_end = next((sample.value for sample in samples if sample.name == name), None)
     new_end = next((sample.value for sample in update.samples if sample.name == name), None)
     return known_end is not None and new_end is not None and new_end < known_end
-
-
-#: Maximum age of the newest backup without a schedule, in seconds: one backup a day, and half a day of tolerance.
-UNSCHEDULED_MAX_BACKUP_AGE = 1.5 * 86400
-
-
-def max_backup_age_seconds(cluster: Cluster) -> float:
-    """Maximum age of the newest listed backup, in seconds."""
-    if cluster.monitoring and cluster.monitoring.alerts.backup_age is not None:
-        return cluster.monitoring.alerts.backup_age.total_seconds()
-    schedule = cluster.snapshots.schedule
-    return max_backup_age_for_cron(schedule).total_seconds() if schedule else UNSCHEDULED_MAX_BACKUP_AGE
 
 
 def store_metrics(catalog: Catalog, now: datetime) -> MetricUpdate:

@@ -15,7 +15,6 @@ from tasks.data.cluster.disk_space import required_bytes_to_restore
 from tasks.data.cluster.faults import find_ended_members, find_silent_members, usable_timelines
 from tasks.data.cluster.fencing import check_old_members_fenced, members_outside_cluster_file, unfenced_members_error
 from tasks.data.cluster.member_probe import describe_refused_handshakes, try_handshakes
-from tasks.data.cluster.restart import foreign_setup_errors
 from tasks.data.cluster.state import ClusterState, dead_host_args
 from tasks.data.snapshots.catalog import check_snapshot_listed, read_repository
 from tasks.data.snapshots.format.manifest import is_name_of_snapshot
@@ -25,6 +24,7 @@ from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores, run_
 from tasks.data.snapshots.stores.manifests import list_manifest_ids
 from tasks.errors import EtcdFlowsError, InputError, Refused, StoreError, raise_if_errors
 from tasks.health.advice.live import diagnose_cluster
+from tasks.health.checks.restart import foreign_setup_errors
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.install.binaries import installed_etcd_version, plan_install_etcd, resolve_etcd_version
 from tasks.machines.install.identity import find_cluster_uuid

@@ -20,7 +20,6 @@ from tasks.base.findings import Finding
 from tasks.data.snapshots.database.contents import DatabaseEdits, edit_database
 from tasks.data.snapshots.verify.temporary_member import MEMBER_DB_PATH
 from tasks.errors import AccessDenied, HealthCheckFailed, TransientHostError
-from tasks.health.checks.member_health import member_health_findings
 from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.etcd.etcdctl import EtcdctlConnection
 from tasks.machines.hosts.lock import acquire_cluster_lock, new_lock_owner
@@ -31,6 +30,7 @@ from tasks.machines.ssh.shell import Shell, close_all_connections, open_shell
 from tasks.operations.membership.learner import AddLearner, PromoteLearner
 from tasks.operations.shared_steps.member_list import RemoveFromMemberList
 from tests.support.etcd.members import Member, raw_client
+from tests.support.members.verdicts import member_health_findings
 
 pytestmark = pytest.mark.component
 Make = Callable[..., list[Member]]

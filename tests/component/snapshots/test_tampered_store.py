@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from deployments.cli.commands.demo import list_signing_key
+from flows.runtime.inspection import inspect_health
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.current_cluster import use_cluster
 from tasks.base.config.snapshots import RetentionSettings
@@ -23,8 +24,7 @@ from tasks.data.snapshots.format.age_keys import load_decryption_keys, load_encr
 from tasks.data.snapshots.format.marks import FailedDrill, write_mark
 from tasks.data.snapshots.format.signing import load_or_create_signing_key
 from tasks.errors import EtcdFlowsError
-from tasks.health.checks.backups import assess_backups
-from tasks.health.checks.inspection import HealthInspection, inspect_health
+from tasks.health.observe import Observation
 from tasks.machines.pki.authority import load_ca
 from tasks.operations.backup.bundle_search import find_recovery_bundle
 from tasks.operations.backup.object_removal import RemoveStoreObjects
@@ -36,6 +36,7 @@ from tasks.operations.restore.model import SnapshotChoice
 from tests.lab.releases import VERSIONS
 from tests.lab.system import wait_until
 from tests.support.etcd.loopback import CLI, NAMES, LoopbackCluster, run_loopback_cluster
+from tests.support.members.verdicts import check_backups
 from tests.support.snapshots import tampering
 from tests.support.snapshots.encryption import IDENTITY, RECIPIENT
 
@@ -70,7 +71,7 @@ class StoreReading:
 class RealStore:
     """The store of a running cluster, which can be reset."""
 
-    def __init__(self, members: LoopbackCluster, inspection: HealthInspection, scratch: Path) -> None:
+    def __init__(self, members: LoopbackCluster, inspection: Observation, scratch: Path) -> None:
         self.members, self.cluster, self._inspection = members, members.cluster, inspection
         self.folder = members.root / "backups" / members.name
         self._original, self._scratch = scratch / "original", scratch
@@ -88,13 +89,13 @@ class RealStore:
         """Run the check, the recorder's search, retention's plan, and the recovery after a total loss."""
         cluster = self.cluster
         with use_cluster(cluster), tempfile.TemporaryDirectory(dir=self._scratch) as directory:
-            check = assess_backups(self._inspection)
+            check = check_backups(self._inspection)
             with open_repository(cluster) as repository:
                 resume_point, removed_keys = self._find_resume_point(repository), _list_removed_keys(repository)
             colleague = replace(cluster, pki=cluster.pki.replace(state_dir=Path(directory, "state")))
             return StoreReading(
                 frozenset(str(finding.text) for finding in check.findings if finding.level in ("warning", "error")),
-                check.missing is not None,
+                check.observation.evidence.missing_data is not None,
                 resume_point,
                 removed_keys,
                 _restore_latest(colleague, Path(directory)),

@@ -13,6 +13,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from flows.checks.hooks import drained_member_findings
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.snapshots import StoreSettings
 from tasks.data.cluster import inspect
@@ -20,7 +21,6 @@ from tasks.data.cluster.facts import member_fact_query
 from tasks.data.cluster.faults import find_drift
 from tasks.data.cluster.quorum import Quorum
 from tasks.errors import EtcdFlowsError, MultipleErrors, Refused
-from tasks.health.checks.hooks import drained_member_findings
 from tasks.machines.etcd.etcdctl import etcdctl_command_line
 from tasks.machines.etcd.members import MemberListEntry
 from tasks.machines.hosts.facts import FileFact, ServiceFact

@@ -14,9 +14,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from flows.bootstrap_cluster import plan_bootstrap
+from flows.checks.drift import drift_findings
 from tasks.errors import EtcdFlowsError, MultipleErrors, Refused
-from tasks.health.checks.drift import drift_findings
 from tasks.machines.hosts.facts import DataDirFact
 from tasks.machines.install.binaries import resolve_etcd_version
 from tasks.machines.install.removal import RemoveMemberFiles
@@ -340,7 +339,7 @@ def test_drift_of_several_hosts_is_reported_host_by_host(new_hosts: Callable[...
         facts = hosts.facts[name]
         foreign_data_dir = replace(facts.data_dir, kind="foreign", entries=("holiday.jpg",))
         hosts.facts[name] = replace(facts, data_dir=foreign_data_dir)
-    findings = drift_findings(hosts.inspect(), plan_bootstrap)
+    findings = drift_findings(hosts.inspect())
     assert [(finding.host, finding.level) for finding in findings] == [(name, "error") for name in names]
     assert all("holiday.jpg" in finding.text and "data_dir" in finding.remedy for finding in findings)
 
@@ -351,4 +350,4 @@ def test_another_version_in_the_file_is_no_drift(new_hosts: Callable[..., Simula
     apply_bootstrap(hosts)
     other_pki = hosts.cluster.pki.replace(state_dir=Path("/nowhere"))
     hosts.cluster = replace(hosts.cluster.with_version("3.7.4"), pki=other_pki)
-    assert [finding.level for finding in drift_findings(hosts.inspect(), plan_bootstrap)] == ["ok"]
+    assert [finding.level for finding in drift_findings(hosts.inspect())] == ["ok"]

@@ -21,9 +21,8 @@ from tasks.health.advice.diagnoses import diagnose
 from tasks.health.advice.evidence import Evidence, NewestBackup
 from tasks.health.checks.backups import newest_backup_finding
 from tasks.health.checks.certificates import certificate_findings, first_expiry_finding
-from tasks.health.checks.data import assess_data
-from tasks.health.checks.inspection import HealthInspection
-from tasks.health.checks.member_health import member_health_findings
+from tasks.health.checks.data import compare_members
+from tasks.health.observe import Observation
 from tasks.machines.etcd.errors import QuorumMissing, auth_remedy
 from tasks.machines.etcd.etcdctl import EtcdctlConnection
 from tasks.machines.etcd.members import ClusterView, MemberStatus
@@ -38,6 +37,7 @@ from tests.support.members.member_facts import (
     make_cluster_views,
     make_member_facts,
 )
+from tests.support.members.verdicts import member_health_findings
 
 MIB = 1 << 20
 CLUSTER = replace(specs.make_cluster(), source=None)
@@ -103,7 +103,7 @@ def test_a_copied_client_certificate_is_reported_if_it_expires_soon_or_is_missin
         certificate = create_ca_certificate(ec.generate_private_key(ec.SECP256R1()), "client", 365, issued)
         path.write_bytes(certificate_to_pem(certificate))
     cluster = replace(CLUSTER, client_certificate=ClientCertificate(ca=path, cert=path, key=path))
-    findings = certificate_findings(HealthInspection(Evidence.from_client_ports(cluster, {}, {})))
+    findings = certificate_findings(Observation(Evidence.from_client_ports(cluster, {}, {})))
     assert [finding.level for finding in findings if str(path) in str(finding.text)] == levels
 
 
@@ -114,8 +114,8 @@ def test_a_member_that_refuses_its_hash_does_not_end_the_check(tmp_path: Path) -
         install_program(host, "etcdctl", "echo 'Error: etcdserver: user name not found' >&2; exit 1")
     status = MemberStatus("", "", "1", "1", "c", "3.6.16", MIB, MIB, 1000 * MIB, 1, 1, 1, False, 1, ())
     views = {host.name: ClusterView(status, (), ()) for host in cluster.hosts}
-    inspection = HealthInspection(Evidence.from_client_ports(cluster, views, {}))
-    (finding,), difference = assess_data(inspection, deep=False)
+    inspection = Observation(Evidence.from_client_ports(cluster, views, {}))
+    (finding,), difference = compare_members(inspection)
     assert (difference, finding.level) == (None, "warning")
     assert (finding.level, finding.host, finding.remedy) == ("warning", "etcd-01", auth_remedy())
     assert "user name not found" in finding.text
@@ -132,7 +132,7 @@ def test_members_with_different_data_are_not_healthy(
     for host, data_hash in zip(cluster.hosts, hashes, strict=True):
         install_program(host, "etcdctl", f"""echo '[{{"HashKV": {{"hash": {data_hash}, "hash_revision": 1}}}}]'""")
     state = make_cluster_state("runs", "runs", "runs", cluster=cluster)
-    difference = assess_data(HealthInspection(Evidence(state)), deep=False).difference
+    difference = compare_members(Observation(Evidence(state))).difference
     advice = diagnose(Evidence(state, data_difference=difference))
     assert (advice.diagnosis, advice.flow, advice.members) == (diagnosis, flow, ("etcd-01",) if flow else ())
 
@@ -143,7 +143,7 @@ def test_a_member_of_another_cluster_is_not_compared(tmp_path: Path) -> None:
         install_program(host, "etcdctl", f"""echo '[{{"HashKV": {{"hash": {data_hash}, "hash_revision": 1}}}}]'""")
     views = make_cluster_views(("alone", "runs", "runs"), cluster=cluster)
     state = build_cluster_state(cluster, {host.name: make_member_facts(host) for host in cluster.hosts}, views=views)
-    findings, _ = assess_data(HealthInspection(Evidence(state)), deep=False)
+    findings, _ = compare_members(Observation(Evidence(state)))
     assert [finding.level for finding in findings] == ["ok"]
 
 

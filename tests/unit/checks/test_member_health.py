@@ -14,10 +14,13 @@ from tasks.base.findings import Finding
 from tasks.errors import HostUnreachable
 from tasks.health.advice.diagnoses import diagnose
 from tasks.health.advice.evidence import Evidence
-from tasks.health.checks.member_health import member_health_findings, select_health_errors
+from tasks.health.checks.members import CHECKS
+from tasks.health.registry import run_checks
+from tasks.health.verdict import select_diagnosed_errors
+from tasks.machines.etcd.health import MemberMetrics
 from tasks.machines.etcd.members import ClusterView, MemberListEntry, MemberStatus
 from tests.support.config import etcd_specs as specs
-from tests.support.members.verdicts import make_verdict
+from tests.support.members.verdicts import make_result, make_verdict, member_health_findings, observe_members
 
 MIB = 1 << 20
 #: The hosts have the names of the endpoints, so that the findings can be compared.
@@ -35,7 +38,7 @@ STATUS = MemberStatus("", "", "", "a1", "c", "3.6.16", 100 * MIB, 90 * MIB, 1000
 
 
 @dataclass(frozen=True)
-class Observation:
+class Responses:
     """What the three members of the cluster file report; by default, they are healthy.
 
     Args:
@@ -57,8 +60,11 @@ class Observation:
 
     def gather(self, cluster: Cluster) -> Evidence:
         """Return the evidence for a diagnosis; an error about something else than the members is not a part of it."""
-        findings = [Finding("error", "certificates", "they expire tomorrow"), *self.judge(cluster)]
-        return replace(self._ask_members(cluster), health_errors=select_health_errors(findings))
+        evidence = self._ask_members(cluster)
+        metrics = {cluster.members[0].name: replace(MemberMetrics(None, 0, 0, 0), quota=self.quota)}
+        results = run_checks(CHECKS, observe_members(evidence, metrics))
+        results.append(make_result("certificates", Finding.error("they expire tomorrow")))
+        return replace(evidence, health_errors=select_diagnosed_errors(results))
 
     def _ask_members(self, cluster: Cluster) -> Evidence:
         names = [member.name for member in cluster.members]
@@ -82,52 +88,52 @@ LEARNER = "error membership: still a learner"
 NOSPACE = "memberID:161 alarm:NOSPACE"
 #: What is observed, and the start of each finding that is not ok.
 CASES = {
-    "healthy": (Observation(), []),
-    "one is down": (Observation(responding=2), [NO_RESPONSE]),
-    "all are down": (Observation(responding=0), [NO_RESPONSE] * 3),
-    "one is missing": (Observation((FIRST, SECOND), 2), [NO_RESPONSE, MISSING]),
-    "a learner": (Observation((FIRST, SECOND, replace(THIRD, learner=True)), 2), [NO_RESPONSE, LEARNER]),
+    "healthy": (Responses(), []),
+    "one is down": (Responses(responding=2), [NO_RESPONSE]),
+    "all are down": (Responses(responding=0), [NO_RESPONSE] * 3),
+    "one is missing": (Responses((FIRST, SECOND), 2), [NO_RESPONSE, MISSING]),
+    "a learner": (Responses((FIRST, SECOND, replace(THIRD, learner=True)), 2), [NO_RESPONSE, LEARNER]),
     "a learner, and one is missing": (
-        Observation((FIRST, replace(SECOND, learner=True)), 1),
+        Responses((FIRST, replace(SECOND, learner=True)), 1),
         [NO_RESPONSE, NO_RESPONSE, LEARNER, MISSING],
     ),
     "one has never started": (
-        Observation((FIRST, SECOND, replace(THIRD, name="", client_urls=())), 2),
+        Responses((FIRST, SECOND, replace(THIRD, name="", client_urls=())), 2),
         [NO_RESPONSE, "error membership: listed, but has never started"],
     ),
-    "one more": (Observation((FIRST, SECOND, THIRD, FOURTH)), ["warning membership: the member cp-4 ("]),
+    "one more": (Responses((FIRST, SECOND, THIRD, FOURTH)), ["warning membership: the member cp-4 ("]),
     "another one instead": (
-        Observation((FIRST, SECOND, FOURTH)),
+        Responses((FIRST, SECOND, FOURTH)),
         [MISSING, "warning membership: the member cp-4 ("],
     ),
     "one is a cluster of its own": (
-        Observation(first_status={"cluster_id": "d"}, first_view={"members": (FIRST,)}),
+        Responses(first_status={"cluster_id": "d"}, first_view={"members": (FIRST,)}),
         ["error leader: the members form different clusters"],
     ),
     "no leader": (
-        Observation(first_status={"leader_id": "0", "errors": ("etcdserver: no leader",)}),
+        Responses(first_status={"leader_id": "0", "errors": ("etcdserver: no leader",)}),
         ["error leader: the members have no common leader", "error leader: etcdserver: no leader"],
     ),
-    "lag": (Observation(first_status={"raft_applied": 1}), ["warning raft: 8999 entries behind"]),
+    "lag": (Responses(first_status={"raft_applied": 1}), ["warning raft: 8999 entries behind"]),
     "two versions": (
-        Observation(first_status={"version": "3.5.36"}),
+        Responses(first_status={"version": "3.5.36"}),
         ["warning version: running 3.5.36, 3.6.16; expected 3.6.16"],
     ),
-    "a known bug": (Observation(first_status={"version": "3.5.9"}), ["warning version: etcd 3.5.9: data may be"]),
-    "fragmented": (Observation(first_status=with_database(200, 1)), ["warning database: 200 MiB, 20% of the quota"]),
-    "nearly full": (Observation(first_status=with_database(800, 790)), ["warning database: 800 MiB, 80% of the quota"]),
-    "full": (Observation(first_status=with_database(950, 940)), ["error database: 950 MiB, 95% of the quota"]),
+    "a known bug": (Responses(first_status={"version": "3.5.9"}), ["warning version: etcd 3.5.9: data may be"]),
+    "fragmented": (Responses(first_status=with_database(200, 1)), ["warning database: 200 MiB, 20% of the quota"]),
+    "nearly full": (Responses(first_status=with_database(800, 790)), ["warning database: 800 MiB, 80% of the quota"]),
+    "full": (Responses(first_status=with_database(950, 940)), ["error database: 950 MiB, 95% of the quota"]),
     "full, by its metrics": (
-        Observation(first_status=with_database(95, 94, quota_bytes=None), quota=100 * MIB),
+        Responses(first_status=with_database(95, 94, quota_bytes=None), quota=100 * MIB),
         ["error database: 95.0 MiB, 95% of the quota"],
     ),
     "NOSPACE": (
-        Observation(first_status={"errors": (f"{NOSPACE} ",)}, first_view={"alarms": (NOSPACE,)}),
+        Responses(first_status={"errors": (f"{NOSPACE} ",)}, first_view={"alarms": (NOSPACE,)}),
         [f"error alarms: {NOSPACE}"],
     ),
-    "an alarm only in the status": (Observation(first_status={"errors": (NOSPACE,)}), [f"error alarms: {NOSPACE}"]),
-    "CORRUPT": (Observation(first_view={"alarms": ("alarm:CORRUPT",)}), ["error alarms: alarm:CORRUPT"]),
-    "refused reads": (Observation(first_view={"refused": "permission denied"}), ["error access: it refuses reads"]),
+    "an alarm only in the status": (Responses(first_status={"errors": (NOSPACE,)}), [f"error alarms: {NOSPACE}"]),
+    "CORRUPT": (Responses(first_view={"alarms": ("alarm:CORRUPT",)}), ["error alarms: alarm:CORRUPT"]),
+    "refused reads": (Responses(first_view={"refused": "permission denied"}), ["error access: it refuses reads"]),
 }
 
 
@@ -135,10 +141,10 @@ def describe_problems(findings: list[Finding]) -> list[str]:
     return [f"{finding.level} {finding.check}: {finding.text}" for finding in findings if finding.level != "ok"]
 
 
-@pytest.mark.parametrize(("observation", "expected"), CASES.values(), ids=list(CASES))
-def test_all_kinds_of_clusters_get_the_same_findings(observation: Observation, expected: list[str]) -> None:
+@pytest.mark.parametrize(("responses", "expected"), CASES.values(), ids=list(CASES))
+def test_all_kinds_of_clusters_get_the_same_findings(responses: Responses, expected: list[str]) -> None:
     managed, existing, endpoints = (
-        [replace(finding, remedy="") for finding in observation.judge(cluster)]
+        [replace(finding, remedy="") for finding in responses.judge(cluster)]
         for cluster in (MANAGED, EXISTING, ENDPOINTS)
     )
     assert managed == existing == endpoints
@@ -151,21 +157,21 @@ def test_all_kinds_of_clusters_get_the_same_findings(observation: Observation, e
 @pytest.mark.parametrize("cluster", [MANAGED, EXISTING, ENDPOINTS], ids=["managed", "existing", "endpoints"])
 def test_each_problem_has_a_remedy_that_the_cluster_supports(cluster: Cluster) -> None:
     unsupported_flows = [declaration.flow.name for declaration in FLOWS if not cluster.supports(declaration.flow.needs)]
-    for observation, _ in CASES.values():
-        for finding in observation.judge(cluster):
+    for responses, _ in CASES.values():
+        for finding in responses.judge(cluster):
             assert (finding.level == "ok") is not bool(finding.remedy), finding
             assert not [name for name in unsupported_flows if name in finding.remedy], finding
 
 
 def test_each_step_for_a_member_that_refuses_our_user_has_one_command() -> None:
-    advice = diagnose(Observation(first_view={"refused": "etcdserver: permission denied"}).gather(MANAGED))
+    advice = diagnose(Responses(first_view={"refused": "etcdserver: permission denied"}).gather(MANAGED))
     assert [str(step.text).count("`") for step in (*advice.steps, *advice.alternatives)] == [2, 2]
 
 
-@pytest.mark.parametrize(("observation", "expected"), CASES.values(), ids=list(CASES))
-def test_advice_and_verdict_say_healthy_only_without_an_error(observation: Observation, expected: list[str]) -> None:
+@pytest.mark.parametrize(("responses", "expected"), CASES.values(), ids=list(CASES))
+def test_advice_and_verdict_say_healthy_only_without_an_error(responses: Responses, expected: list[str]) -> None:
     is_healthy = not any(problem.startswith("error") for problem in expected)
-    verdict = make_verdict(observation.gather(ENDPOINTS))
+    verdict = make_verdict(responses.gather(ENDPOINTS))
     assert (verdict.health == "healthy", verdict.advice.is_healthy) == (is_healthy, is_healthy)
 
 
@@ -175,7 +181,7 @@ def test_advice_and_verdict_say_healthy_only_without_an_error(observation: Obser
 )
 def test_another_peer_url_is_an_error_only_if_etcd_flows_has_set_it(cluster: Cluster, level: str, remedy: str) -> None:
     moved = replace(THIRD, peer_urls=FOURTH.peer_urls)
-    (finding,) = (finding for finding in Observation((FIRST, SECOND, moved)).judge(cluster) if finding.level != "ok")
+    (finding,) = (finding for finding in Responses((FIRST, SECOND, moved)).judge(cluster) if finding.level != "ok")
     assert (finding.level, finding.check, finding.host) == (level, "membership", HOSTS[2].name)
     assert remedy in finding.remedy
 
@@ -196,11 +202,11 @@ def test_another_peer_url_is_an_error_only_if_etcd_flows_has_set_it(cluster: Clu
 )
 def test_an_endpoint_under_another_name_is_not_reported_as_missing(responding: int, expected: list[str]) -> None:
     entries = (FIRST, SECOND, replace(THIRD, client_urls=("https://cp-3.example.com:2379",)))
-    assert describe_problems(Observation(entries, responding).judge(ENDPOINTS)) == expected
+    assert describe_problems(Responses(entries, responding).judge(ENDPOINTS)) == expected
 
 
 def test_two_endpoints_of_one_member_do_not_count_as_two_members() -> None:
-    findings = Observation((SECOND, THIRD), first_status={"member_id": "a2"}).judge(
+    findings = Responses((SECOND, THIRD), first_status={"member_id": "a2"}).judge(
         replace(ENDPOINTS, endpoints=(MemberEndpoint("https://proxy:2379", None, ""), *ENDPOINTS.endpoints[1:]))
     )
     assert describe_problems(findings) == [
@@ -210,5 +216,5 @@ def test_two_endpoints_of_one_member_do_not_count_as_two_members() -> None:
 
 @pytest.mark.parametrize(("cluster", "text"), [(MANAGED, "% of the quota"), (EXISTING, "quota unknown")])
 def test_the_quota_of_the_cluster_file_counts_only_if_etcd_flows_has_set_it(cluster: Cluster, text: str) -> None:
-    findings = Observation(first_status={"quota_bytes": None}).judge(cluster)
+    findings = Responses(first_status={"quota_bytes": None}).judge(cluster)
     assert text in next(finding.text for finding in findings if finding.check == "database")

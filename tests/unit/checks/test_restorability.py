@@ -10,12 +10,13 @@ from typing import Any
 
 import pytest
 
+from flows.runtime.inspection import judge_stores
 from tasks.base.config.restore import DrillSettings
 from tasks.data.snapshots.format.manifest import Manifest
 from tasks.data.snapshots.format.marks import FailedDrill, VerificationLevel, write_mark
 from tasks.data.snapshots.stores.directory import DirectoryStore
-from tasks.data.snapshots.verify.findings import stored_backup_findings
-from tasks.health.checks.backups import store_lag_findings
+from tasks.data.snapshots.verify.findings import drill_findings, stored_backup_findings
+from tasks.health.checks.backups import late_change_findings
 from tests.support.members.member_facts import CURRENT_TIMELINE
 from tests.support.snapshots.encryption import IDENTITY, OTHER_IDENTITY, RECIPIENT
 from tests.support.snapshots.samples import sample_cluster
@@ -30,7 +31,8 @@ OPENED = EARLIER + timedelta(hours=1)
 
 def judge(tmp_path: Path, *stores: DirectoryStore, **settings: Any) -> list[tuple[str, str]]:
     cluster = sample_cluster(tmp_path / "state", **settings)
-    findings = stored_backup_findings(cluster, [read_store_catalog(store) for store in stores])
+    catalogs = [read_store_catalog(store) for store in stores]
+    findings = [*drill_findings(cluster, catalogs), *stored_backup_findings(cluster, catalogs)]
     return [(finding.level, str(finding.text)) for finding in findings]
 
 
@@ -85,7 +87,8 @@ def test_a_store_without_the_newest_backup_is_named(tmp_path: Path) -> None:
     for store, taken in ((local, EARLIER), (offsite, EARLIER), (local, NOW)):
         add_stored_snapshot(store, taken)
     catalogs = [read_store_catalog(store) for store in (local, offsite)]
-    findings = store_lag_findings(sample_cluster(tmp_path / "state"), catalogs, NOW.timestamp())
+    results = judge_stores(sample_cluster(tmp_path / "state"), None, catalogs).results
+    (findings,) = (result.findings for result in results if result.check.id == "backups/each-store")
     assert [finding.text for finding in findings] == ["the newest backup is not in offsite"]
 
 
@@ -108,7 +111,7 @@ def test_stored_changes_have_to_be_recent_if_the_cluster_file_asks_for_them_or_a
     if has_run:
         add_segments(store, make_changes(10, 20, EARLIER))
     cluster = sample_cluster(tmp_path / "state", continuous={"interval": interval} if interval else {})
-    findings = store_lag_findings(cluster, [read_store_catalog(store)], NOW.timestamp() + 60 * minutes)
+    findings = late_change_findings(cluster, [read_store_catalog(store)], NOW.timestamp() + 60 * minutes)
     assert ["local has no changes after" in finding.text for finding in findings] == [True] * is_late
 
 
@@ -154,7 +157,7 @@ def test_a_drill_that_has_left_no_record_is_reported_once_it_is_overdue(
     add_stored_snapshot(store, NOW, level="opened")
     settings = {"stores": ({"name": "local", "directory": str(tmp_path)},), "encryption": encryption}
     cluster = replace(sample_cluster(tmp_path / "state", **settings), drill=DrillSettings(schedule="0 5 * * 0"))
-    findings = stored_backup_findings(cluster, [read_store_catalog(store)])
+    findings = drill_findings(cluster, [read_store_catalog(store)])
     texts = [str(finding.text) for finding in findings if finding.level == "warning"]
     assert any("no drill is recorded since" in text for text in texts) == is_overdue
 
@@ -168,5 +171,5 @@ def test_the_first_drill_is_overdue_although_retention_has_left_only_new_backups
     add_stored_snapshot(store, NOW, level="opened", timeline=timeline)
     cluster = sample_cluster(tmp_path / "state", stores=({"name": "local", "directory": str(tmp_path)},))
     cluster = replace(cluster, drill=DrillSettings(schedule="0 5 * * 0"))
-    findings = stored_backup_findings(cluster, [read_store_catalog(store)])
+    findings = drill_findings(cluster, [read_store_catalog(store)])
     assert any("no drill is recorded since" in finding.text for finding in findings) == is_overdue

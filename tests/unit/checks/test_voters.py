@@ -10,8 +10,8 @@ from tasks.base.config.cluster import Cluster, MemberEndpoint
 from tasks.errors import CommandFailed, HostUnreachable
 from tasks.health.advice.diagnoses import diagnose
 from tasks.health.advice.evidence import Evidence, Membership
-from tasks.health.checks.inspection import HealthInspection
 from tasks.health.checks.voters import assess_voters, voters_finding
+from tasks.health.observe import Observation
 from tasks.machines.etcd.raft_status import parse_raft_member_ids
 from tests.support.members.member_facts import CLUSTER, Condition, make_cluster_state
 from tests.support.ports import free_port
@@ -100,7 +100,7 @@ def test_voters_that_cannot_be_read_are_reported_as_not_compared() -> None:
     url = f"http://127.0.0.1:{free_port()}"
     cluster = replace(ENDPOINTS, endpoints=(MemberEndpoint(url, None, url, "etcd-01"),))
     for views, reason in ((STATE.views, f"could not read {url}/debug/vars"), ({}, "no leader responds")):
-        (finding,), wrong_voters = assess_voters(HealthInspection(Evidence.from_client_ports(cluster, views, {})))
+        (finding,), wrong_voters = assess_voters(Observation(Evidence.from_client_ports(cluster, views, {})))
         assert (finding.level, wrong_voters) == ("warning", None)
         assert f"not compared with the member list: {reason}" in finding.text
 

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from tasks.health.checks.latency import member_metrics_findings, round_trip_findings
+from tasks.base.findings import Finding
+from tasks.health.advice.evidence import Evidence
+from tasks.health.checks.latency import CHECKS, round_trip_findings
+from tasks.health.registry import run_checks
 from tasks.machines.etcd.health import MemberMetrics, parse_member_metrics
 from tests.support.config import etcd_specs as specs
+from tests.support.members.verdicts import observe_members
 
 TEXT = """\
 # TYPE etcd_disk_wal_fsync_duration_seconds histogram
@@ -24,6 +28,11 @@ etcd_debugging_lease_revoked_total 2
 """
 
 
+def judge_metrics(metrics: MemberMetrics) -> list[Finding]:
+    observation = observe_members(Evidence.from_client_ports(specs.make_cluster(), {}, {}), {"etcd-01": metrics})
+    return [finding for result in run_checks(CHECKS, observation) for finding in result.findings]
+
+
 def test_latencies_watchers_and_leases_are_parsed_from_the_metrics() -> None:
     assert parse_member_metrics("etcd-01", TEXT) == MemberMetrics(0.064, 1200, 3, 10)
     assert parse_member_metrics("etcd-01", "") == MemberMetrics(None, 0, 0, 0)
@@ -39,7 +48,7 @@ def test_latencies_watchers_and_leases_are_parsed_from_the_metrics() -> None:
     ],
 )
 def test_slow_disks_and_watchers_are_reported_with_a_remedy(vitals: MemberMetrics, checks: list[str]) -> None:
-    findings = list(member_metrics_findings(specs.make_cluster(), {"etcd-01": vitals}))
+    findings = judge_metrics(vitals)
     assert [finding.check for finding in findings] == checks
     assert all(finding.remedy for finding in findings if finding.level != "ok")
 
@@ -51,7 +60,7 @@ def test_a_member_is_applying_until_it_has_reached_its_commit(applied: int, is_a
 
 
 def test_what_was_not_measured_is_not_called_fast_enough() -> None:
-    (finding,) = member_metrics_findings(specs.make_cluster(), {"etcd-01": MemberMetrics(None, 0, 0, 0)})
+    (finding,) = judge_metrics(MemberMetrics(None, 0, 0, 0))
     assert "disks: too few samples" in str(finding.text)
 
 

@@ -13,10 +13,11 @@ from tasks.base.next_steps import NextStep, run_step
 from tasks.base.output.errors import render_error
 from tasks.base.output.plain import format_plain
 from tasks.errors import CommandFailed, HostUnreachable
+from tasks.health.advice.evidence import Evidence
 from tasks.health.advice.model import Advice
-from tasks.health.checks.member_health import member_health_findings
 from tasks.machines.etcd.errors import QuorumMissing
 from tests.support.config import etcd_specs as specs
+from tests.support.members.verdicts import make_verdict
 
 STOPPED = Finding("error", "service", "etcd is inactive", "etcd-02", "read the log")
 OVERDUE = Finding("warning", "backups", "the backup is overdue", None, "take one")
@@ -30,7 +31,7 @@ CLOCKS = Finding("ok", "clock", "clocks agree")
 @pytest.mark.parametrize(
     ("advice", "first", "remedies"),
     [
-        (START, "prod-a: etcd-02 stopped.", [FULL]),
+        (START, "prod-a: etcd-02 stopped.", [STOPPED, FULL]),
         (BRING_BACK, "prod-a: etcd-02 unreachable.", [STOPPED, OVERDUE, FULL]),
         (REJOIN, "prod-a: etcd-02 was reset.", [OVERDUE]),
         (Advice("healthy", diagnosis="healthy"), "prod-a: etcd-02: etcd is inactive", [STOPPED, OVERDUE, FULL]),
@@ -50,8 +51,10 @@ def test_the_log_of_a_member_that_only_lacks_a_quorum_is_not_recommended() -> No
         "etcd-02": HostUnreachable("unreachable", remedy="check the network"),
         "etcd-03": CommandFailed("its certificate is unknown", remedy="renew it"),
     }
-    findings = member_health_findings(specs.make_cluster(specs.make_host()), {}, errors, {})
-    text = str(CheckReport.from_findings("prod-a", findings, replace(BRING_BACK, members=("etcd-02",)), ()))
+    verdict = make_verdict(Evidence.from_client_ports(specs.make_cluster(specs.make_host()), {}, errors))
+    advice = replace(BRING_BACK, members=("etcd-02",))
+    vars(verdict.observation)["advice"] = advice
+    text = str(CheckReport.from_findings("prod-a", verdict.findings, advice, (), verdict.minor_findings))
     assert [name for name, error in errors.items() if str(error.remedy) in text] == ["etcd-02", "etcd-03"]
 
 

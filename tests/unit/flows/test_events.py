@@ -14,13 +14,13 @@ from deployments.server.automations import EVENT_NOTIFICATIONS
 from flows.declarations.backups import ContinuousBackup, SnapshotBackup, VerifySnapshots
 from flows.declarations.options import FlowOptions
 from flows.disaster_restore import plan_restore
+from flows.runtime.check_results import publish_health
 from flows.runtime.cluster_flow import get_direct_flow
 from flows.verify_snapshots import verify_snapshots
 from tasks.base.findings import Finding
 from tasks.base.output.events import EVENT_DESCRIPTIONS, EVENT_NAME_PREFIX, EventName
 from tasks.errors import InputError
 from tasks.health.advice.evidence import Evidence
-from tasks.health.checks.publishing import publish_health
 from tasks.machines.plans.model import NoLock, Outcome, RunContext
 from tasks.operations.restore.events import publish_completion, publish_start_and_failure
 from tests.support.config.cluster_files import MINIMAL

@@ -20,6 +20,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.config.monitoring import MonitoringSettings
 from tasks.base.config.restore import DrillSettings
 from tasks.base.config.snapshots import StoreSettings
+from tasks.data.snapshots.backup_age import max_backup_age_seconds
 from tasks.data.snapshots.catalog import read_catalog
 from tasks.data.snapshots.format.marks import make_verification_mark, write_mark
 from tasks.data.snapshots.stores.directory import DirectoryStore
@@ -34,7 +35,6 @@ from tasks.operations.monitoring.flow_metrics import (
     configured_limit_metrics,
     edit_remote_file,
     last_drill_metrics,
-    max_backup_age_seconds,
     merge_metric_updates,
     parse_metrics_textfile,
     publish_metric_updates,

@@ -34,11 +34,8 @@ from tasks.data.snapshots.capture.pipeline import TransferStats
 from tasks.data.snapshots.capture.upload import CompletedBackup
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.health.advice.evidence import Evidence, NewestBackup
-from tasks.health.checks.backups import BackupCheck, StoreCheck
-from tasks.health.checks.hosts import host_health_findings
-from tasks.health.checks.inspection import HealthInspection
-from tasks.health.checks.member_health import member_health_findings
-from tasks.health.checks.verdict import Verdict
+from tasks.health.registry import load_checks, run_checks, select_checks
+from tasks.health.verdict import Verdict
 from tasks.machines.plans.model import Plan
 from tasks.machines.plans.render import announce_plan
 from tasks.machines.timelines.previous_copies import DataComparison
@@ -50,6 +47,7 @@ from tasks.operations.restore.loss import RestoredOrigin, compute_loss
 from tasks.operations.restore.summary import describe_restored_data
 from tests.support.cli.terminal import draw_screen, run_on_terminal
 from tests.support.members.member_facts import CLUSTER, Condition, make_cluster_state
+from tests.support.members.verdicts import make_result, observe_members
 from tests.support.monitoring.plans import make_monitored_cluster
 from tests.support.plans import examples
 from tests.support.restore.restores import make_rollback, make_state
@@ -139,17 +137,20 @@ def make_restore_run() -> FinishedRun:
 def make_check_run(conditions: Sequence[Condition]) -> FinishedRun:
     state = make_cluster_state(*conditions)
     backup = NewestBackup(SNAPSHOT_ID, BACKUP_TIME.timestamp(), BACKUP_TIME.timestamp() + 3600, data_position=(1, 1))
-    backups = BackupCheck(StoreCheck(backup, [Finding("ok", "backups", f"the newest is {backup.text}")]))
-    findings = [
-        *host_health_findings(CLUSTER, state.facts, state.host_errors),
-        *member_health_findings(CLUSTER, state.views, state.member_errors, {}),
-        *backups.findings,
+    observation = observe_members(Evidence(state, backup=backup))
+    checks = [
+        check for check in load_checks() if check.judge.__module__.endswith(("hosts", "clocks", "disks", "members"))
     ]
+    results = run_checks(select_checks(checks, "members"), observation)
+    results.append(make_result("backups/age", Finding.ok(f"the newest is {backup.text}")))
     if state.quorum:
-        findings.append(Finding("ok", "data", "all members have the same data at revision 100"))
-        findings += [Finding("ok", "restart", "it would start again as it runs now", name) for name in state.views]
-    verdict = Verdict(HealthInspection(Evidence(state, backup=backup)), findings, backups)
-    report = CheckReport.from_findings(CLUSTER.name, findings, verdict.advice, verdict.promises, verdict.minor_findings)
+        results.append(make_result("data", Finding.ok("all members have the same data at revision 100")))
+        restarts = [Finding.ok("it would start again as it runs now", name) for name in state.views]
+        results.append(make_result("restart", *restarts))
+    verdict = Verdict(observation, results)
+    report = CheckReport.from_findings(
+        CLUSTER.name, verdict.findings, verdict.advice, verdict.promises, verdict.minor_findings
+    )
     return FinishedRun((INSPECTION,), None, report)
 
 

@@ -30,7 +30,6 @@ def stored_backup_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> Ite
     now = datetime.now(UTC)
     for record in list_unverified_marks(catalogs):
         yield Finding("warning", RESTORE_CHECK, record.text, None, record.remedy(cluster))
-    yield from _drill_findings(cluster, catalogs, now)
     yield from decryption_findings(cluster, catalogs)
     yield from _missing_key_findings(cluster, catalogs)
     yield from damage_findings(cluster, catalogs)
@@ -38,7 +37,7 @@ def stored_backup_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> Ite
     yield from _overdue_findings(cluster, catalogs, now)
 
 
-def _drill_findings(cluster: Cluster, catalogs: Sequence[Catalog], now: datetime) -> Iterator[Finding]:
+def drill_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> Iterator[Finding]:
     """Yield that the last drill has failed, or that the next is overdue: one that can't start leaves no record."""
     drill_command = Command("restore-drill", cluster=cluster)
     last = next(iter(list_recorded_drills(catalogs)), None)
@@ -53,7 +52,7 @@ def _drill_findings(cluster: Cluster, catalogs: Sequence[Catalog], now: datetime
     if schedule is None or not backups:
         return
     waiting_since = last.ended_at if last else min(map(_find_start_of_history, backups))
-    if now - waiting_since > max_backup_age_for_cron(schedule):
+    if datetime.now(UTC) - waiting_since > max_backup_age_for_cron(schedule):
         text = f"no drill is recorded since {format_time(waiting_since)}; the scheduled one ({schedule}) is overdue"
         remedy = Message("run one, which says what it lacks if it can't start: ", drill_command)
         yield Finding("warning", RESTORE_CHECK, text, None, remedy)

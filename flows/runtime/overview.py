@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 
+from flows.runtime.inspection import inspect_health, judge_cluster, judge_stores
 from tasks.base.config.cluster import Cluster
 from tasks.base.findings import Finding
 from tasks.base.messages import Command, Message, Wording
@@ -20,18 +21,12 @@ from tasks.errors import EtcdFlowsError, to_single_line
 from tasks.health.advice.evidence import NewestBackup
 from tasks.health.advice.model import Advice
 from tasks.health.advice.newest_backup import summarize_backups
-from tasks.health.checks.backups import assess_stores
-from tasks.health.checks.inspection import HealthInspection, inspect_health
-from tasks.health.checks.promises import judge_stores
-from tasks.health.checks.summary import find_backup_figures
-from tasks.health.checks.verdict import Verdict
-
-#: Runs all checks; their list is in the file of check-cluster.
-ClusterJudge = Callable[[HealthInspection], Verdict]
+from tasks.health.summary import find_backup_figures
+from tasks.health.verdict import Verdict
 
 
 @task("update-overview")
-def update_overview(cluster: Cluster, judge_cluster: ClusterJudge) -> None:
+def update_overview(cluster: Cluster) -> None:
     """Check again what this run has changed, and publish it. What can't be read is shown there, and raises no error."""
     if "members" in current_run().changed:
         observed = datetime.now(UTC)
@@ -49,8 +44,11 @@ def publish_member_overview(verdict: Verdict, observed: datetime) -> None:
         observed: When the run started to read it; the overview page keeps what another run has read later.
     """
     advice = None if verdict.advice.is_healthy else verdict.advice
-    attention = [*verdict.advice.details, *_describe_findings(verdict.select_news(verdict.member_findings))]
-    cluster, promises = verdict.inspection.cluster, verdict.member_promises
+    attention = [
+        *verdict.advice.details,
+        *_describe_findings(finding for _, finding in verdict.list_news(verdict.member_results)),
+    ]
+    cluster, promises = verdict.observation.cluster, verdict.member_promises
     _publish_part(cluster, "members", observed, verdict.member_health, attention, promises=promises, advice=advice)
 
 
@@ -71,14 +69,14 @@ def publish_backup_overview(cluster: Cluster) -> None:
     if not current_run().has_ui:
         return
     now = datetime.now(UTC)
-    stores = assess_stores(cluster, *_read_and_publish_snapshots(cluster, now))
-    latest, drill = find_backup_figures(stores.catalogs)
+    verdict = judge_stores(cluster, *_read_and_publish_snapshots(cluster, now))
+    latest, drill = find_backup_figures(verdict.observation.catalogs)
     # Times, not ages: the overview page is read long after it was written.
     cells = {"last drill": f"{drill.ended_at:%b %d %R}" if drill else "never"}
     if latest:  # with continuous-backup, later than the last snapshot
         cells["last backup"] = f"{datetime.fromtimestamp(latest.as_of, UTC):%b %d %R}"
-    promises = judge_stores(stores)
-    attention = _describe_findings(finding for finding in stores.findings if finding.level in ("error", "warning"))
+    promises = verdict.store_promises
+    attention = _describe_findings(finding for finding in verdict.findings if finding.is_problem)
     _publish_part(cluster, "backups", now, summarize_promises(promises), attention, promises=promises, cells=cells)
 
 

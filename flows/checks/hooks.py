@@ -8,7 +8,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from tasks.base.config.cluster import Cluster
 from tasks.base.findings import Finding
 from tasks.base.messages import Command, Message
-from tasks.health.advice.evidence import Evidence
+from tasks.health.model import Check
+from tasks.health.observe import Observation, everything
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.hosts.lock import BACKUP_FLOW_NAMES, LockOwner, read_lock_owners
 from tasks.machines.install.host_steps import drained_marker_path
@@ -39,15 +40,28 @@ def drained_member_findings(
         if "\n" in hook:  # a remedy is one line
             by_hand = f"run that script on the host, and then `{remove_marker}`"
         remedy = Message(Command("maintain-cluster", cluster=cluster), f"; or {by_hand}")
-        yield Finding("error", "maintenance", text, name, remedy)
+        yield Finding.error(text, remedy, host=name)
 
 
-def restore_hook_findings(evidence: Evidence) -> Iterator[Finding]:
-    """Yield an error if hooks that start the clients after a restore have not run, or new nodes are not registered."""
-    command = Command("bootstrap-cluster", cluster=evidence.cluster)
-    if names := evidence.unfinished_nodes:
+def _drained_findings(observation: Observation) -> tuple[Finding, ...]:
+    return observation.restart_hook_findings
+
+
+def _unfinished_node_findings(observation: Observation) -> Iterator[Finding]:
+    if names := observation.evidence.unfinished_nodes:
         text = f"the restore of the control plane is unfinished on {', '.join(names)}"
-        yield Finding("error", "kubernetes", text, None, command if evidence.state.has_used_data else "")
-    if hook_names := evidence.pending_hooks:
+        command = Command("bootstrap-cluster", cluster=observation.cluster)
+        yield Finding.error(text, command if observation.evidence.state.has_used_data else "")
+
+
+def _restore_hook_findings(observation: Observation) -> Iterator[Finding]:
+    if hook_names := observation.evidence.pending_hooks:
         text = f"after a restore, hooks did not run, or failed: {', '.join(hook_names)}; clients may be stopped"
-        yield Finding("error", "hooks", text, None, command)
+        yield Finding.error(text, Command("bootstrap-cluster", cluster=observation.cluster))
+
+
+CHECKS = (
+    Check("maintenance", everything, _drained_findings),
+    Check("kubernetes/restore", everything, _unfinished_node_findings),
+    Check("hooks", everything, _restore_hook_findings),
+)

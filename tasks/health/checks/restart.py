@@ -6,21 +6,24 @@ hosts at once, or in the middle of a restore. An error says that this start woul
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
 
 from tasks.base.config.cluster import Host
 from tasks.base.findings import Finding
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.progress import emit
+from tasks.base.output.promises import CAN_BE_RESTORED, SURVIVES
 from tasks.data.cluster.state import ClusterState
 from tasks.errors import Refused
+from tasks.health.model import Check
+from tasks.health.observe import Observation, everything, healthy_state
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.hosts.kinds import get_host_kind
 from tasks.machines.hosts.next_start import NeededFile, NextStart, read_next_start
 from tasks.machines.parallel import run_on_hosts
 from tasks.machines.pki.certificates import is_issued_by, parse_pem_certificates
 
-RESTART_CHECK = "restart"
 #: Starts of the names of settings that count only without data, or for one start.
 _UNUSED_SETTINGS = (
     "ETCD_INITIAL_CLUSTER",
@@ -35,10 +38,7 @@ def restart_findings(state: ClusterState) -> list[Finding]:
     """Compare each member that serves with what its next start would find. Nothing is changed."""
     hosts = state.cluster.with_only_hosts(state.views).hosts
     next_starts, errors = run_on_hosts(hosts, lambda host: read_next_start.submit(host, state.facts[host.name]))
-    findings = [
-        Finding("warning", RESTART_CHECK, Message("not checked: ", error.message), name, error.remedy or "")
-        for name, error in errors.items()
-    ]
+    findings = [Finding.from_error("warning", error, "not checked: ", host=name) for name, error in errors.items()]
     for name, next_start in next_starts.items():
         findings += compare_with_next_start(state.cluster.host(name), state.facts[name], next_start)
     return findings
@@ -79,20 +79,12 @@ def compare_with_next_start(host: Host, facts: HostFacts, next_start: NextStart 
             problems.append(f"it would look for its data in {place}{_name_settings_files(next_start)}")
     if problems:
         text = f"it would not start again: {'; '.join(problems)}"
-        return [
-            Finding(
-                "error",
-                RESTART_CHECK,
-                text,
-                host.name,
-                _advise(host, "restart no member before you have put that right"),
-            )
-        ]
+        return [Finding.error(text, _advise(host, "restart no member before you have put that right"), host=host.name)]
     if doubts:
         text = f"it would not start as it runs now: {'; '.join(doubts)}"
         remedy = "undo that; if it is intended, restart one member at a time, and check that it serves again"
-        return [Finding("warning", RESTART_CHECK, text, host.name, _advise(host, remedy))]
-    return [Finding("ok", RESTART_CHECK, "it would start again as it runs now", host.name)]
+        return [Finding.warning(text, _advise(host, remedy), host=host.name)]
+    return [Finding.ok("it would start again as it runs now", host=host.name)]
 
 
 def _advise(host: Host, remedy: str) -> Wording:
@@ -152,3 +144,39 @@ def _list_doubts(facts: HostFacts, next_start: NextStart | None) -> Iterator[str
     different_items = next_start.settings.items() ^ next_start.used_settings.items()
     if names := sorted({name for name, _ in different_items if not name.startswith(_UNUSED_SETTINGS)}):
         yield f"it would have other values of {', '.join(names)}{_name_settings_files(next_start)}"
+
+
+def _own_setup(observation: Observation) -> Iterable[tuple[ClusterState]]:
+    return () if observation.cluster.is_externally_managed else healthy_state(observation)
+
+
+def _foreign_setup(observation: Observation) -> Iterable[tuple[ClusterState]]:
+    return healthy_state(observation) if observation.cluster.is_externally_managed else ()
+
+
+def _findings_without_ssh(observation: Observation) -> Iterator[Finding]:
+    if observation.state is None and observation.advice.is_healthy:
+        yield Finding.skipped("without SSH, it is unknown whether the members would start again, and could be replaced")
+
+
+_RESTART = Check(
+    "restart",
+    _own_setup,
+    restart_findings,
+    shows=SURVIVES,
+    error_breaks=(SURVIVES,),
+    warning_doubts=(SURVIVES,),
+    needs_idle_hosts=True,
+)
+CHECKS = (
+    _RESTART,
+    # A restore repairs only our own setup.
+    replace(
+        _RESTART,
+        id="restart/other-tool",
+        reads=_foreign_setup,
+        error_breaks=(SURVIVES, CAN_BE_RESTORED),
+        blocks=("disaster-restore",),
+    ),
+    Check("restart/endpoints", everything, _findings_without_ssh),
+)

@@ -10,7 +10,7 @@ from tasks.data.copies.latest import find_latest_stored_state
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry
 from tasks.data.snapshots.verify.drills import DrillRecord, list_recorded_drills
 from tasks.errors import EtcdFlowsError
-from tasks.health.checks.inspection import HealthInspection
+from tasks.health.observe import Observation
 from tasks.machines.etcd.endpoints import get_quota_bytes
 
 
@@ -39,17 +39,17 @@ class BackupFigures(NamedTuple):
     drill: DrillRecord | None = None
 
 
-def read_member_figures(inspection: HealthInspection) -> MemberFigures:
+def read_member_figures(observation: Observation) -> MemberFigures:
     """Return the versions, the size of the largest database, and the first expiry of a certificate."""
-    statuses = [view.status for view in inspection.views.values()]
+    statuses = [view.status for view in observation.views.values()]
     if not statuses:
         return MemberFigures()
     largest = max(statuses, key=lambda status: status.db_bytes)
-    expiries = [expiry for by_cert in inspection.readable_cert_expiries.values() for expiry in by_cert.values()]
+    expiries = [expiry for by_cert in observation.readable_cert_expiries.values() for expiry in by_cert.values()]
     return MemberFigures(
         version=" to ".join(sorted({status.version for status in statuses})),
         db_bytes=largest.db_bytes,
-        quota_bytes=get_quota_bytes(inspection.cluster, largest),
+        quota_bytes=get_quota_bytes(observation.cluster, largest),
         certificate_days=(min(expiries) - datetime.now(UTC)).total_seconds() / 86400 if expiries else None,
     )
 

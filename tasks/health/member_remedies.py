@@ -1,4 +1,4 @@
-"""What to do about the findings of :mod:`tasks.health.checks.member_health`, depending on who manages the cluster.
+"""What to do about the findings of :mod:`tasks.health.checks.members`, depending on who manages the cluster.
 
 Each function returns the text of a remedy, and names only commands that this cluster supports.
 """

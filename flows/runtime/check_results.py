@@ -4,23 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from datetime import UTC, datetime, timedelta
+from dataclasses import replace
+from datetime import UTC, datetime
 
+from flows.checks.monitoring import read_prometheus_expiry
+from flows.runtime.overview import publish_backup_overview, publish_member_overview, publish_unknown_state
 from tasks.base.config.cluster import Cluster
-from tasks.base.config.etcd import CERTIFICATE_WARNING_DAYS
 from tasks.base.findings import Finding
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.events import publish_error, publish_event, publish_fault
 from tasks.base.run import current_run, task
 from tasks.errors import EtcdFlowsError, InputError
-from tasks.health.checks.inspection import HealthInspection
-from tasks.health.checks.overview import publish_backup_overview, publish_member_overview, publish_unknown_state
-from tasks.health.checks.promises import describe_reservation
-from tasks.health.checks.verdict import Verdict
-from tasks.machines.parallel import run_on_hosts
+from tasks.health.model import Check
+from tasks.health.observe import Observation, everything
+from tasks.health.promises import describe_reservation
+from tasks.health.registry import run_checks
+from tasks.health.verdict import Verdict
 from tasks.operations.monitoring.flow_metrics import member_host_metrics, prometheus_cert_metrics
 from tasks.operations.monitoring.publishing import publish_metrics
-from tasks.operations.monitoring.tasks import read_prometheus_cert_expiry
 
 
 @contextmanager
@@ -38,48 +39,32 @@ def publish_check_failure(cluster: Cluster) -> Iterator[None]:
 
 
 @task("publish-metrics")
-def publish_member_metrics(cluster: Cluster, inspection: HealthInspection) -> list[Finding]:
-    """Publish metrics about hosts, certificates and stores.
+def publish_member_metrics(verdict: Verdict) -> Verdict:
+    """Publish metrics about hosts, certificates and stores; return the verdict, with a warning if that has failed."""
+    check = Check("metrics", everything, _publish_metrics)
+    return replace(verdict, results=[*verdict.results, *run_checks([check], verdict.observation)])
 
-    Returns:
-        A finding about Prometheus's client certificate, if there is one, and a warning if publishing has failed.
-    """
-    now = datetime.now(UTC)
-    member_names = inspection.facts if inspection.state else inspection.views
+
+def _publish_metrics(observation: Observation) -> Iterator[Finding]:
+    cluster, now = observation.cluster, datetime.now(UTC)
+    member_names = observation.facts if observation.state else observation.views
     updates = [
-        member_host_metrics(name, now, inspection.cert_expiries.get(name, {}), inspection.facts.get(name))
+        member_host_metrics(name, now, observation.cert_expiries.get(name, {}), observation.facts.get(name))
         for name in member_names
     ]
-    findings = []
-    if cluster.monitoring_host:
-        host = cluster.monitoring_host.host
-        # A monitoring host that does not respond is reported by the check of the monitoring.
-        expiries, _ = run_on_hosts([host], lambda _: read_prometheus_cert_expiry.submit(cluster))
-        if expiry := expiries.get(host.name):
-            updates.append(prometheus_cert_metrics(host.name, expiry))
-            findings.append(_prometheus_cert_finding(cluster, host.name, expiry, now))
+    updates += [prometheus_cert_metrics(name, expiry) for name, expiry in read_prometheus_expiry(observation).items()]
     if problem := publish_metrics(cluster, *updates):
-        text = Message("results are not reported to Prometheus: ", problem)
         remedy = (
             "until check-cluster can report to Prometheus again, alerts about backups, certificates and clocks use "
             "outdated values"
         )
-        findings.append(Finding("warning", "metrics", text, None, remedy))
-    return findings
-
-
-def _prometheus_cert_finding(cluster: Cluster, host_name: str, expiry: datetime, now: datetime) -> Finding:
-    verb = "expires" if expiry > now else "expired"
-    text = f"Prometheus's client certificate {verb} on {expiry:%Y-%m-%d}"
-    if expiry - now < timedelta(days=CERTIFICATE_WARNING_DAYS):
-        return Finding("warning", "certificates", text, host_name, Command("renew-certificates", cluster=cluster))
-    return Finding("ok", "certificates", text, host_name)
+        yield Finding.warning(Message("results are not reported to Prometheus: ", problem), remedy)
 
 
 @task("publish-health")
 def publish_health(verdict: Verdict) -> None:
     """Send ``cluster.healthy`` or ``cluster.unhealthy``, and update the overview page."""
-    cluster, advice, promises = verdict.inspection.cluster, verdict.advice, verdict.promises
+    cluster, advice, promises = verdict.observation.cluster, verdict.advice, verdict.promises
     errors = [finding for finding in verdict.findings if finding.level == "error"]
     summary: Wording = advice.text
     if advice.is_healthy and (reservation := describe_reservation(promises)):

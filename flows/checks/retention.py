@@ -8,12 +8,15 @@ from datetime import UTC, datetime
 from tasks.base.config.cluster import Cluster
 from tasks.base.findings import Finding
 from tasks.base.messages import Message
+from tasks.base.output.promises import IS_BACKED_UP
 from tasks.data.copies.mass_removal import describe_mass_expiry, describe_mass_removal
 from tasks.data.copies.retention import list_retention_candidates
 from tasks.data.copies.retention_rules import decide_retention
 from tasks.data.snapshots.catalog import Catalog
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.errors import StoreError
+from tasks.health.model import Check
+from tasks.health.observe import stored_catalogs
 from tasks.operations.backup.retention_findings import future_dated_findings, stopped_retention_finding
 from tasks.operations.backup.snapshot_removal import find_expired_segments, review_retention
 
@@ -31,7 +34,7 @@ def retention_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> Iterato
             mass_removal = _predict_mass_removal(cluster, catalog, catalogs, now)
         except StoreError as error:
             text = Message(f"it is unknown whether retention has stopped in {catalog.store}: ", error.message)
-            yield Finding("warning", "backups", text, None, error.remedy or "")
+            yield Finding.warning(text, error.remedy or "")
             continue
         if mass_removal:
             yield stopped_retention_finding(catalog.store, mass_removal, now, cluster)
@@ -49,3 +52,10 @@ def _predict_mass_removal(cluster: Cluster, catalog: Catalog, catalogs: Sequence
     with open_cluster_stores(cluster, catalog.store) as stores:
         review = review_retention(stores[catalog.store], catalog, settings, now, (), other_catalogs, changes=changes)
     return review.mass_removal
+
+
+CHECKS = (
+    Check(
+        "backups/retention", stored_catalogs, retention_findings, selections=("stores",), warning_breaks=(IS_BACKED_UP,)
+    ),
+)

@@ -1,0 +1,102 @@
+"""The declaration of a check, and its result. CONTRIBUTING.md says how to add one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import KW_ONLY, dataclass
+from typing import Any, Generic, Literal, NamedTuple, TypeVarTuple
+
+from tasks.base.findings import Finding, FindingLevel
+from tasks.base.host_names import format_host_names
+from tasks.base.messages import Message, Wording
+from tasks.base.output.promises import Promise, PromiseName, PromiseState
+from tasks.health.advice.model import Advice
+from tasks.health.observe import Observation
+
+Facts = TypeVarTuple("Facts")
+
+#: Who runs a check. ``members`` and ``stores`` together are check-cluster and ``status``; the checks of ``stores`` ask
+#: no host or member, so that the overview page can repeat them after each backup.
+Selection = Literal["members", "stores"]
+
+
+@dataclass(frozen=True, eq=False)
+class Check(Generic[*Facts]):
+    """All that is decided about a check. Each module of checks lists its own in ``CHECKS``.
+
+    Args:
+        id: The name that its findings have. If several checks share one, a slash and a word follow: ``backups/age``.
+        reads: Returns the arguments for ``judge``, once for each subject; nothing if the check does not apply now.
+        judge: Returns its findings, each with its remedy. If it gets a member, they are about that one by default.
+        selections: Who runs it.
+        shows: The promise for which its findings of the level ``ok`` are the evidence.
+        error_breaks: The promises that are broken while it has an error; likewise the next three.
+        skip_withdraws: The promises that are not made if it has left something out.
+        blocks: The flows that are refused while it has an error.
+        is_diagnosed: Whether its errors keep the diagnosis from being ``healthy``.
+        repeats_advice: Whether a problem says only what the advice says, or ends with the advised command.
+        needs_idle_hosts: Whether its problems mean nothing while another run is between two of its steps.
+        failure_level: The level of the finding if ``judge`` raises an error.
+    """
+
+    id: str
+    reads: Callable[[Observation], Iterable[tuple[*Facts]]]
+    judge: Callable[[*Facts], Finding | Iterable[Finding]]
+    _: KW_ONLY
+    selections: tuple[Selection, ...] = ("members",)
+    shows: PromiseName | None = None
+    error_breaks: tuple[PromiseName, ...] = ()
+    warning_breaks: tuple[PromiseName, ...] = ()
+    warning_doubts: tuple[PromiseName, ...] = ()
+    skip_withdraws: tuple[PromiseName, ...] = ()
+    blocks: tuple[str, ...] = ()
+    is_diagnosed: bool = False
+    repeats_advice: Callable[[Finding, Advice, Observation], bool] | None = None
+    needs_idle_hosts: bool = False
+    failure_level: FindingLevel = "warning"
+
+    @property
+    def name(self) -> str:
+        """The name in reports, and for ``--accept``."""
+        return self.id.partition("/")[0]
+
+    @property
+    def promises(self) -> set[PromiseName]:
+        """The promises that its problems break, or put in doubt."""
+        return {*self.error_breaks, *self.warning_breaks, *self.warning_doubts}
+
+
+AnyCheck = Check[*tuple[Any, ...]]
+
+
+class CheckResult(NamedTuple):
+    """What a check that has run has found; it may have nothing to say."""
+
+    check: AnyCheck
+    findings: Sequence[Finding]
+
+    @property
+    def has_passed(self) -> bool:
+        """Whether it has no problem, and has not been skipped altogether."""
+        levels = {finding.level for finding in self.findings}
+        return not levels & {"error", "warning"} and levels != {"skipped"}
+
+    def select(self, level: FindingLevel) -> list[Finding]:
+        """Return the findings of this level."""
+        return [finding for finding in self.findings if finding.level == level]
+
+    def judge_promises(self, level: Literal["error", "warning"]) -> list[Promise]:
+        """Return the promises that its findings of this level break, or put in doubt."""
+        findings = self.select(level)
+        states: dict[PromiseName, PromiseState] = dict.fromkeys(self.check.error_breaks, "broken")
+        if level == "warning":
+            states = dict.fromkeys(self.check.warning_doubts, "unknown")
+            states |= dict.fromkeys(self.check.warning_breaks, "broken")
+        return [Promise(name, state, _describe_first(findings)) for name, state in states.items() if findings]
+
+
+def _describe_first(findings: Sequence[Finding]) -> Wording:
+    """The first finding, with all hosts that share it."""
+    text = findings[0].text
+    hosts = sorted({finding.host for finding in findings if finding.host and finding.text == text})
+    return Message(f"{format_host_names(hosts)}: ", text) if hosts else text

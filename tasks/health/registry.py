@@ -1,0 +1,87 @@
+"""The one list of checks, and how a selection from it is run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from functools import cache, partial
+from importlib import import_module
+from itertools import groupby
+from pkgutil import iter_modules
+
+from tasks.base.config.cluster import Host, MemberEndpoint
+from tasks.base.findings import Finding
+from tasks.errors import EtcdFlowsError
+from tasks.health.advice.live import find_lock_owner
+from tasks.health.model import AnyCheck, CheckResult, Selection
+from tasks.health.observe import Observation, fact
+from tasks.machines.parallel import ContextThreadPool
+
+#: Modules of checks, causes before their symptoms: reports name the first problem. Any other module comes last.
+_CAUSES_FIRST = (
+    *("hosts", "clocks", "disks", "members", "latency", "hooks", "voters", "kubernetes", "certificates", "restart"),
+    *("network", "replacement", "data", "backups", "retention", "restorability", "restore", "monitoring", "drift"),
+)
+
+
+@cache
+def load_checks(*other_packages: str) -> tuple[AnyCheck, ...]:
+    """Return the ``CHECKS`` of each module in :mod:`tasks.health.checks`, and in the packages with these names."""
+    modules = [
+        (module.name, package)
+        for package in ("tasks.health.checks", *other_packages)
+        for module in iter_modules(import_module(package).__path__)
+    ]
+    ranks = {name: rank for rank, name in enumerate(_CAUSES_FIRST)}
+    modules.sort(key=lambda module: ranks.get(module[0], len(ranks)))
+    return tuple(check for name, package in modules for check in import_module(f"{package}.{name}").CHECKS)
+
+
+def select_checks(checks: Iterable[AnyCheck], *selections: Selection) -> list[AnyCheck]:
+    """Return the checks that are in any of these selections."""
+    return [check for check in checks if not set(selections).isdisjoint(check.selections)]
+
+
+def run_checks(checks: Iterable[AnyCheck], observation: Observation) -> list[CheckResult]:
+    """Run the checks, those of one module in parallel. A check that does not apply now has no result."""
+    results = list[CheckResult | None]()
+    with ContextThreadPool(8) as pool:
+        for _, checks_of_module in groupby(checks, lambda check: check.judge.__module__):
+            results += pool.map(partial(_run_check, observation=observation), checks_of_module)
+    return [result for result in results if result]
+
+
+def find_blockers(results: Iterable[CheckResult], flow: str) -> list[Finding]:
+    """Return the errors for which the flow with this name would be refused."""
+    return [error for result in results if flow in result.check.blocks for error in result.select("error")]
+
+
+def judge_subject(check: AnyCheck, facts: Sequence[object]) -> list[Finding]:
+    """Return the findings about one of the subjects that a check reads. An error of ours becomes a finding."""
+    try:
+        judgement = check.judge(*facts)
+        findings = [judgement] if isinstance(judgement, Finding) else list(judgement)
+    except EtcdFlowsError as error:
+        findings = [Finding.from_error(check.failure_level, error)]
+    return [replace(finding, check=check.name, host=finding.host or find_member_name(facts)) for finding in findings]
+
+
+def find_member_name(facts: Sequence[object]) -> str | None:
+    """Return the name of the member that these arguments of a check are about, if there is one."""
+    return next((member.name for member in facts if isinstance(member, Host | MemberEndpoint)), None)
+
+
+def _run_check(check: AnyCheck, observation: Observation) -> CheckResult | None:
+    subjects = list(check.reads(observation))
+    if not subjects:
+        return None
+    findings = [finding for facts in subjects for finding in judge_subject(check, facts)]
+    is_in_doubt = check.needs_idle_hosts and any(finding.is_problem for finding in findings)
+    if is_in_doubt and (lock_owner := _read_lock_owner(observation)):
+        findings = [Finding("warning", check.name, f"not checked, since {lock_owner} is changing the hosts")]
+    return CheckResult(check, tuple(dict.fromkeys(findings)))
+
+
+@fact
+def _read_lock_owner(observation: Observation) -> str:
+    return find_lock_owner(observation.evidence.state)
