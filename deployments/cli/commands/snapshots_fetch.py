@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import click
@@ -11,6 +12,8 @@ from deployments.cli.cluster_files import load_cluster_with_secrets
 from deployments.cli.command_builder import CommandWithProgress, cluster_argument, json_option
 from deployments.cli.options import snapshot_argument, store_option, trust_signer_option
 from deployments.cli.output import print_blocks, print_report
+from tasks.base.local.invoking_user import as_invoking_user, get_invoking_directory, runs_for_another_user
+from tasks.base.local.output_files import deliver_file
 from tasks.base.output.blocks import Block, Headline, Notes, Text
 from tasks.base.output.report import RenderOnly, Report
 from tasks.base.output.units import format_size
@@ -20,6 +23,7 @@ from tasks.data.snapshots.display.snapshots import describe_rebuilt_state
 from tasks.data.snapshots.download.fetch import download_snapshot
 from tasks.data.snapshots.download.pending_changes import open_repository_with_pending_changes
 from tasks.data.snapshots.format.age_keys import load_decryption_keys
+from tasks.data.snapshots.verify.temporary_member import local_scratch_directory
 from tasks.operations.restore.stored_auth import warn_if_file_opens_cluster
 
 
@@ -60,23 +64,36 @@ def run_snapshots_fetch(
     cluster = load_cluster_with_secrets(cluster_name)
     with open_repository_with_pending_changes(cluster, store, signers) as repository:
         entry = select_stored_state(repository, snapshot)
-        path = destination or Path()
-        if path.is_dir():
-            path /= _build_file_name(entry)
+        path = destination or get_invoking_directory()
+        with as_invoking_user():
+            if path.is_dir():
+                path /= _build_file_name(entry)
         keys = load_decryption_keys(cluster.snapshots)
-        download = download_snapshot(entry, repository.stores[entry.store], keys, path)
-        own_catalogs = repository.filter_by_cluster_uuid(entry.manifest.cluster_uuid).catalogs
-        warn_if_file_opens_cluster(cluster, own_catalogs, download.path)
+        with _writable_path(path, entry.manifest.db_bytes) as download_path:
+            download = download_snapshot(entry, repository.stores[entry.store], keys, download_path)
+            own_catalogs = repository.filter_by_cluster_uuid(entry.manifest.cluster_uuid).catalogs
+            warn_if_file_opens_cluster(cluster, own_catalogs, download.path)
     print_blocks([Notes(list(describe_rebuilt_state(entry, download.rebuilt)), label="note")], stderr=True)
     report = FetchReport(
         snapshot=download.name,
         store=entry.store,
-        path=download.path,
+        path=path,
         bytes=download.bytes,
         sha256=download.sha256,
         has_trailer=download.has_trailer,
     )
     return print_report(report, as_json=as_json)
+
+
+@contextmanager
+def _writable_path(path: Path, size: int) -> Iterator[Path]:
+    """Yield where this process writes a file of ``size`` bytes. The service hands it to the user afterwards."""
+    if not runs_for_another_user():
+        yield path
+        return
+    with local_scratch_directory(needed=size) as scratch:
+        yield scratch / path.name
+        deliver_file(scratch / path.name, path, "give another path, or move that file away")
 
 
 def _build_file_name(entry: CatalogEntry) -> str:

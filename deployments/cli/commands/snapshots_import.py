@@ -13,6 +13,7 @@ from deployments.cli.command_builder import CommandWithProgress, cluster_argumen
 from deployments.cli.commands.snapshots_show import format_database_contents
 from deployments.cli.options import scratch_option, store_option
 from deployments.cli.output import print_report
+from tasks.base.local.invoking_user import borrow_input_file
 from tasks.base.messages import Wording
 from tasks.base.output.blocks import Block, Headline, Text
 from tasks.base.output.report import RenderOnly, Report
@@ -94,7 +95,7 @@ def run_snapshots_import(
         open_cluster_stores(cluster, store) as stores,
         local_scratch_directory(scratch) as scratch_dir,
     ):
-        plain_file = unpack_snapshot_file(file, scratch_dir, cluster)
+        plain_file = unpack_snapshot_file(borrow_input_file(file, scratch_dir), scratch_dir, cluster)
         check_local_disk_space(scratch_dir, 2 * plain_file.stat().st_size + MEMBER_DISK_OVERHEAD_BYTES)
         database = identify_database_file(plain_file)
         tools = ensure_local_etcd_binaries(release_for_snapshot(cluster.release, etcd_version))

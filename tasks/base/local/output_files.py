@@ -7,11 +7,16 @@ A file that is too large for memory is written under another name: call :func:`c
 from __future__ import annotations
 
 import os
+import shutil
 import stat
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
+from hashlib import file_digest
 from pathlib import Path
 
+from tasks.base.local.durable import rename_durably
+from tasks.base.local.invoking_user import as_invoking_user
 from tasks.base.local.state_dir import write_file_atomically
 from tasks.base.messages import Wording
 from tasks.errors import InputError, PkiError
@@ -35,6 +40,7 @@ class OutputFile:
     is_earlier_version: Callable[[bytes], bool] | None = None
 
 
+@as_invoking_user()
 def check_name_unused(path: Path, remedy: Wording) -> None:
     """Check that nothing has this name, not even a link that leads nowhere.
 
@@ -45,6 +51,7 @@ def check_name_unused(path: Path, remedy: Wording) -> None:
         raise InputError(f"{path} already exists", remedy=remedy)
 
 
+@as_invoking_user()
 def check_output_files(files: Sequence[OutputFile], remedy: Wording) -> dict[OutputFile, bool]:
     """Return the files that have to be written, each with whether it replaces one. Changes nothing.
 
@@ -80,6 +87,7 @@ def check_output_files(files: Sequence[OutputFile], remedy: Wording) -> dict[Out
     return pending
 
 
+@as_invoking_user()
 def write_output_files(files: Sequence[OutputFile], remedy: Wording) -> list[Path]:
     """Write the files that differ, in order, each atomically; returns their paths. Their directories must exist.
 
@@ -103,6 +111,31 @@ def write_output_files(files: Sequence[OutputFile], remedy: Wording) -> list[Pat
     return written_paths
 
 
+def deliver_file(source: Path, path: Path, remedy: Wording) -> None:
+    """Copy a large file of this process to where the operator points, as a private one, unless it is there already.
+
+    Raises:
+        InputError: Another file has that name, or it can't be written.
+    """
+    partial = path.with_name(f".{path.name}.part")
+    with source.open("rb") as original, as_invoking_user():
+        try:
+            if path.is_file():
+                with path.open("rb") as existing:
+                    if file_digest(existing, "sha256").digest() == file_digest(original, "sha256").digest():
+                        return
+            check_name_unused(path, remedy)
+            partial.unlink(missing_ok=True)
+            with open(partial, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as copy:
+                shutil.copyfileobj(original, copy)
+            rename_durably(partial, path, replace=False)
+        except OSError as error:
+            with suppress(OSError):
+                partial.unlink()
+            raise InputError(f"could not write {path}: {error.strerror}", remedy="give another path") from error
+
+
+@as_invoking_user()
 def read_replaceable_file(path: Path, max_bytes: int = _MAX_EXTRA_BYTES) -> bytes | None:
     """Return the content of a regular file; None if there is none at this path, or if it is larger.
 
@@ -119,6 +152,7 @@ def read_replaceable_file(path: Path, max_bytes: int = _MAX_EXTRA_BYTES) -> byte
         raise InputError(f"{path} can't be read: {error.strerror}", remedy=remedy) from error
 
 
+@as_invoking_user()
 def make_output_directory(directory: Path, mode: int = 0o777) -> None:
     """Create a directory and its parents, unless it exists.
 

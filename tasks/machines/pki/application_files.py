@@ -10,6 +10,7 @@ from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
+from tasks.base.local.invoking_user import as_invoking_user
 from tasks.base.local.output_files import (
     OutputFile,
     check_output_files,
@@ -22,6 +23,7 @@ from tasks.machines.pki.authority import CertificateAuthority, IssuedCertificate
 from tasks.machines.pki.certificates import build_x509_subject, is_issued_by, parse_pem_certificates
 
 
+@as_invoking_user()
 def write_application_files(
     directory: Path,
     name: str,
