@@ -22,7 +22,7 @@ from flows.reports.restore import (
     report_restore_plan,
 )
 from flows.runtime.apply import apply_plan
-from flows.runtime.approval import check_confirmation, confirm_or_ask_for_approval
+from flows.runtime.approval import check_confirmation, confirm_or_ask_for_approval, name_requesters
 from flows.runtime.approval_model import ApprovalRequest
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.base.config.cluster import Cluster
@@ -159,7 +159,7 @@ def _build_request(options: DisasterRestore, approval: ApprovalRequest | None) -
         accept=options.accept,
         lost_hosts=options.dead,
         leases=options.leases,
-        requested_by=(answer and answer.requested_by) or options.requested_by,
+        requested_by=name_requesters(options.requested_by, approval),
         reason=answer.reason if answer else options.reason,
         approved_snapshot=approval.snapshot if approval else "",
     )

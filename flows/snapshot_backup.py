@@ -22,6 +22,7 @@ from __future__ import annotations
 from flows.declarations.backups import SnapshotBackup
 from flows.reports.backup import BackupReport, PlannedBackupReport
 from flows.runtime.cluster_flow import cluster_flow
+from flows.runtime.requester import name_requester
 from tasks.base.config.cluster import Cluster
 from tasks.base.overrides import Override
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
@@ -47,7 +48,8 @@ def snapshot_backup(cluster: Cluster, options: SnapshotBackup) -> PlannedBackupR
         check_backup_needs(cluster)  # keys, and credentials for at least one store
         sources = rank_members(cluster)  # an up-to-date follower first, then the leader
         is_confirmed = Override.CURRENT_DATA in options.accept
-        backup = Backup(cluster, stores, sources, options.kind, options.reason, options.requested_by, is_confirmed)
+        requester = name_requester(options.requested_by)
+        backup = Backup(cluster, stores, sources, options.kind, options.reason, requester, is_confirmed)
         backup.allows_retired_keys = Override.RETIRED_KEY in options.accept
         plan = plan_backup(backup)
         publish_plan(plan, "store")

@@ -128,7 +128,7 @@ def _run_in_prefect(
         return report
 
     try:
-        prefect_flow = build_prefect_flow(replace(flow, function=function))
+        prefect_flow = build_prefect_flow(replace(flow, function=function), is_command=True)
         state: Any = prefect_flow(cluster=cluster_name, return_state=True, **parameters)
         if not outcomes:
             state.result()  # raises what has prevented the run

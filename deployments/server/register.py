@@ -21,6 +21,7 @@ from prefect.workers.process import ProcessWorker
 
 from deployments.server.registered import RegisteredDeployment, read_registered_deployments
 from deployments.server.specs import (
+    FILE_SCHEDULES_KEY,
     GIT_CLONE_STEP,
     QUEUE_CONCURRENCY_LIMITS,
     SCHEDULED_QUEUE,
@@ -35,6 +36,7 @@ from deployments.server.specs import (
 from flows.declarations import FLOWS_BY_NAME
 from flows.declarations.deployments import DEFAULT_WORK_POOL
 from flows.declarations.options import DEPLOYMENT_TAG, SHARED_DEPLOYMENT_TAG
+from flows.runtime.prefect.links import OVERVIEW_PAGE_TITLE, format_artifact_link
 from flows.runtime.prefect.overview import update_overview_page
 from flows.runtime.prefect.recorders import FIRST_RECORDER_TAG
 from flows.runtime.prefect.snapshot_list import get_form_snapshot_choices, set_form_snapshot_choices
@@ -46,6 +48,11 @@ from tasks.base.output.units import plural
 from tasks.errors import InputError
 
 _Item = TypeVar("_Item")
+
+_SCHEDULE_NOTE = (
+    "The schedules come from the cluster file. If you edit one here, that lasts until it is changed in the file, or "
+    "until `etcd-flows deploy CLUSTER`. Alerts about missed backups always go by the file."
+)
 
 
 @dataclass(frozen=True)
@@ -79,6 +86,7 @@ class RegistrationPlan:
 
     Args:
         left: Clusters that are not changed because a schedule would be removed; with these schedules.
+        kept_edits: Schedules that were edited in the UI and stay so, by the name of their flow.
     """
 
     changes: Mapping[str, RegistrationChange]
@@ -87,6 +95,7 @@ class RegistrationPlan:
     pool: str
     schedule_changes: Mapping[str, Sequence[ScheduleChange]] = field(default_factory=dict)
     left: Mapping[str, str] = field(default_factory=dict)
+    kept_edits: Sequence[tuple[str, ScheduleChange]] = ()
 
     @property
     def is_empty(self) -> bool:
@@ -112,6 +121,11 @@ class RegistrationPlan:
             yield Text(text, "warning", indent=2)
             purpose = "to remove them anyway, if the cluster file and state directory here are up to date"
             yield CommandLine(Command("deploy", cluster=cluster_name), purpose, indent=2)
+        for flow, edit in self.kept_edits:
+            text = f"{edit.cluster_name}: the schedule of {flow} was edited in the UI, and stays so"
+            yield Text(text, "warning", indent=2)
+            purpose = f"to use that of the cluster file, {edit.describe()}"
+            yield CommandLine(Command("deploy", cluster=edit.cluster_name), purpose, indent=2)
 
     def _render_change(self, name: str) -> Iterator[Block]:
         """A cluster's own deployment has its schedule in the same line, a shared one has a line for each cluster."""
@@ -139,7 +153,8 @@ def plan_registration(
         clusters: The clusters, by the name of their file.
         pool: Work pool; empty for the current one.
         remove: Clusters without a file here whose deployments are removed. Those of others are kept.
-        named: Compare only these clusters, whose schedules may be removed; other files may be outdated copies.
+        named: Compare only these clusters, whose schedules may be removed, and lose their edits from the UI; other
+            files may be outdated copies.
         pull: See :class:`Placement`; None for the current steps.
         local_clusters: All clusters with a file here, also those that are not named.
 
@@ -171,16 +186,18 @@ def plan_registration(
         others = {other: entry for other, entry in existing.shared_clusters.items() if other not in changeable_clusters}
         if others and existing.flow in FLOWS_BY_NAME:  # otherwise it is from another version of etcd-flows
             desired[name] = _keep_other_clusters(existing, others, desired.get(name))
-    schedule_changes = {
-        name: _diff_schedules(deployment, registered.get(name), changeable_clusters)
-        for name, deployment in desired.items()
-    }
+    schedule_changes, kept_edits = dict[str, list[ScheduleChange]](), list[tuple[str, ScheduleChange]]()
+    for name, deployment in desired.items():
+        differences = _diff_schedules(deployment, registered.get(name), changeable_clusters)
+        edits = [change for change in differences if not named and _is_edit_in_ui(change, registered.get(name))]
+        schedule_changes[name] = [change for change in differences if change not in edits]
+        kept_edits += [(deployment.flow.name, edit) for edit in edits]
     changes = diff_registrations(
         {name: (_compute_version(deployment), deployment.placement, []) for name, deployment in desired.items()},
         {name: (old.fields["version"], old.placement, schedule_changes.get(name)) for name, old in registered.items()},
         lambda name: name not in affected,
     )
-    return RegistrationPlan(changes, desired, registered, pool, schedule_changes, left)
+    return RegistrationPlan(changes, desired, registered, pool, schedule_changes, left, kept_edits)
 
 
 def _keep_other_clusters(
@@ -220,6 +237,15 @@ def _diff_schedules(
         if key.cluster_name in clusters
     )
     return [change for change in changes if _get_settings(change.registered) != _get_settings(change.desired)]
+
+
+def _is_edit_in_ui(change: ScheduleChange, existing: RegisteredDeployment | None) -> bool:
+    """Whether only a schedule's times differ, and the cluster file still has those that were last registered."""
+    if not (existing and change.registered and change.desired):
+        return False
+    last_registered = existing.schema.get(FILE_SCHEDULES_KEY, {}).get(change.desired["slug"])
+    has_same_parameters = change.registered["parameters"] == change.desired["parameters"]
+    return bool(has_same_parameters and last_registered == change.desired["schedule"])
 
 
 def _get_settings(schedule: Mapping[str, Any] | None) -> object:
@@ -268,7 +294,7 @@ def register_deployments(
         entrypoint: client.create_flow_from_name(import_prefect_flow(entrypoint).name) for entrypoint in entrypoints
     }
 
-    page = update_overview_page(client) if flows else None
+    overview_link = format_artifact_link(OVERVIEW_PAGE_TITLE, update_overview_page(client)) if flows else ""
 
     def apply_change(name: str) -> None:
         if changes[name] == "remove":
@@ -276,7 +302,7 @@ def register_deployments(
                 client.delete_deployment(UUID(registration.registered[name].fields["id"]))
             return
         deployment, existing = registration.desired[name], registration.registered.get(name)
-        fields = _build_fields(deployment, existing, f"../../artifacts/artifact/{page}")
+        fields = _build_fields(deployment, existing, overview_link)
         if existing:
             deployment_id = existing.fields["id"]
             _update_deployment(client, existing, fields, registration.schedule_changes[name])
@@ -339,18 +365,23 @@ def _build_form_schema(deployment: DeploymentSpec) -> dict[str, Any]:
     return build_parameter_schema(_get_flow_parameters(deployment.flow.entrypoint), deployment)
 
 
-def _build_fields(deployment: DeploymentSpec, existing: RegisteredDeployment | None, page: str) -> dict[str, Any]:
+def _build_fields(
+    deployment: DeploymentSpec, existing: RegisteredDeployment | None, overview_link: str
+) -> dict[str, Any]:
     """The fields of a deployment that can be changed, except its schedules, for Prefect's API.
 
     Args:
-        page: Link to the overview page.
+        overview_link: In Markdown.
     """
+    paragraphs = [_get_flow_summary(deployment.flow.entrypoint), overview_link]
+    if deployment.schedules:
+        paragraphs.append(_SCHEDULE_NOTE)
     schema = _build_form_schema(deployment)
     if existing and (stored := get_form_snapshot_choices(existing.schema)):
         set_form_snapshot_choices(schema, stored)
     return {
         "version": _compute_version(deployment),
-        "description": f"{_get_flow_summary(deployment.flow.entrypoint)}\n\n[All clusters]({page})",
+        "description": "\n\n".join(paragraphs),
         "entrypoint": deployment.flow.entrypoint,
         "tags": deployment.tags,
         "parameters": deployment.parameters,

@@ -10,7 +10,7 @@ from typing import Any, Literal, NamedTuple
 
 from flows.declarations import FLOWS_BY_NAME
 from flows.declarations.deployments import deployment_name
-from flows.declarations.options import DEPLOYMENT_TAG, SHARED_DEPLOYMENT_TAG, FlowInfo
+from flows.declarations.options import DEPLOYMENT_TAG, SHARED_DEPLOYMENT_TAG, FlowInfo, format_field_title
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.schedule import derive_daily_cron
 from tasks.errors import InputError
@@ -209,6 +209,9 @@ FIRST_FORM_FIELDS = ("cluster", "plan_only")
 #: Key in the schema of a shared deployment with the entry of each cluster, so that one cluster can be registered or
 #: removed without the files of the others. JSON Schema ignores keys that it does not know.
 CLUSTERS_KEY = "x-clusters"
+#: Key in the schema with the times of the schedules as the cluster files had them, by slug. A schedule that differs
+#: from this was edited in the UI.
+FILE_SCHEDULES_KEY = "x-file-schedules"
 
 
 def build_parameter_schema(schema: Mapping[str, Any], deployment: DeploymentSpec) -> dict[str, Any]:
@@ -225,9 +228,11 @@ def build_parameter_schema(schema: Mapping[str, Any], deployment: DeploymentSpec
     if stores and "store" in properties and "from_cluster" not in properties:  # may be another cluster's store
         properties["store"]["enum"] = ["", *dict.fromkeys(stores)]
     if "snapshot" in properties:
-        properties["snapshot"]["description"] += f" See the artifact {deployment.cluster_name or 'CLUSTER'}-snapshots."
+        properties["snapshot"]["description"] += " The page All clusters links to the list of snapshots."
     if not deployment.cluster_name:
         schema = {**schema, CLUSTERS_KEY: {name: asdict(deployment.clusters[name]) for name in clusters}}
+    if file_schedules := {schedule["slug"]: schedule["schedule"] for schedule in deployment.schedules.values()}:
+        schema = {**schema, FILE_SCHEDULES_KEY: file_schedules}
     field_names = [name for name in FIRST_FORM_FIELDS if name in properties]
     field_names += [name for name in properties if name not in FIRST_FORM_FIELDS]
     for position, name in enumerate(field_names):
@@ -238,7 +243,7 @@ def build_parameter_schema(schema: Mapping[str, Any], deployment: DeploymentSpec
 
 def _make_form_field(name: str, value: Mapping[str, Any]) -> dict[str, Any]:
     """A parameter with a readable title, and without markup, which the UI would not render."""
-    form_field = {**value, "title": name.replace("_", " ").capitalize()}
+    form_field = {**value, "title": format_field_title(name)}
     if "description" in value:
         form_field["description"] = value["description"].replace("``", "'").replace("`", "'")
     return form_field

@@ -243,6 +243,8 @@ class DisasterRestore(FlowOptions):
         "changed.",
         3600.0,
         flags=(),
+        minimum=1,
+        maximum=30 * 86400,
     )
 
     def __init__(self, **values: Any) -> None:
@@ -296,9 +298,11 @@ class RestoreKeys(FlowOptions):
         metavar="NAMESPACE",
     )
     keys: tuple[str, ...] = option(
-        "Select this key. Repeatable, like all options that select keys.", (), flags=("--key",)
+        "Select this key. Repeatable, like all options that select keys.", (), flags=("--key",), is_exact=True
     )
-    prefixes: tuple[str, ...] = option("Select all keys with this prefix; '' for all keys.", (), flags=("--prefix",))
+    prefixes: tuple[str, ...] = option(
+        "Select all keys with this prefix; '' for all keys.", (), flags=("--prefix",), is_exact=True
+    )
     resources: tuple[str, ...] = option(
         "Select this Kubernetes resource, named as with kubectl: pods, deploy, widgets.example.com.",
         (),

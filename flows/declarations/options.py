@@ -66,6 +66,11 @@ class FlowInfo:
         return f"flows.{self.module_name}.{self.module_name}"
 
 
+def format_field_title(parameter: str) -> str:
+    """Return what a parameter is called in a form: ``Plan only`` for ``plan_only``."""
+    return parameter.replace("_", " ").capitalize()
+
+
 #: Tag of all our deployments; others are never changed.
 DEPLOYMENT_TAG = "etcd-flows"
 #: Tag of the deployments that clusters share; the others have the name of their cluster instead.
@@ -84,6 +89,7 @@ class FlowOption:
         metavar: Placeholder for the value in help texts.
         choices: Values that a form offers. The flow validates them itself, because its error message is more helpful.
         argument: Whether it is a positional argument of the command.
+        is_exact: Whether spaces and quotes around a value from a form belong to it, as they may to a key.
         type: Type of its value: str, bool, int, float, ``tuple[str, ...]`` or a Literal of words.
     """
 
@@ -93,7 +99,9 @@ class FlowOption:
     metavar: str | None = None
     choices: Callable[[], Iterable[str]] | None = None
     minimum: int | None = None
+    maximum: int | None = None
     argument: bool = False
+    is_exact: bool = False
     name: str = ""
     type: Any = None
 
@@ -140,7 +148,11 @@ def confirm_option(otherwise: str = "nothing is changed") -> Any:
 
 def requested_by_option(stored_in: str) -> Any:
     """Declare the option for the person who requested the run."""
-    return option(f"Who asked for this; stored in the {stored_in}.", "", metavar="NAME")
+    return option(
+        f"Who asked for this; stored in the {stored_in}. On the command line, by default your user and machine.",
+        "",
+        metavar="NAME",
+    )
 
 
 def reason_option(stored_in: str) -> Any:

@@ -186,7 +186,7 @@ class BackupReport(Report):
             for name, manifest in self.stores.items()
         ]
         rows += [(name, "FAILED", "-", "-", "-", locations[name]) for name in self.failed]
-        headings = ("store", "state", "size", "codec", "check", "where")
+        headings = ("store", "state", "stored size", "codec", "check", "where")
         return Table.of(headings, rows, narrow_columns=headings[:-1])
 
 

@@ -142,6 +142,11 @@ class CheckReport(FindingsReport):
         return 1 if self.verdict == "error" or not self.advice.is_healthy else 0
 
     @property
+    def is_degraded(self) -> bool:
+        """Whether a promise is broken or unknown."""
+        return not all(promise.holds for promise in self.promises)
+
+    @property
     def artifact_name(self) -> str:
         """See :class:`~tasks.base.output.report.Report`."""
         return "check"

@@ -98,6 +98,7 @@ class DrillReport(Report):
         yield Notes(self.warnings, label="warning", tone="warning")
         keys = f"{plural(self.key_count or 0, 'key')}, {self.keys_read} of them read with their values"
         yield Text(f"revision {self.revision}, hash {self.hash}; {keys}", indent=2)
+        yield Text("this was a copy in a scratch directory; the cluster was not touched", indent=2)
         if self.kubernetes_keys:
             yield Text(self.kubernetes_keys, indent=2)
         if self.rto_seconds is not None:

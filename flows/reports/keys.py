@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Literal
 
 from flows.declarations.backups import RestoreKeys
+from flows.runtime.requester import name_requester
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Command, Message, Options, Wording
 from tasks.base.output.blocks import Block, CommandLine, Headline, Notes, Table, Text, Verbatim
@@ -142,7 +143,7 @@ def _common_fields(cluster: Cluster, plan: SavedKeyPlan, options: RestoreKeys) -
         "warnings": plan.warnings,
         "omitted": plan.header.omitted,
         "history_command": Command("history", *history_words, cluster=cluster),
-        "requested_by": options.requested_by,
+        "requested_by": name_requester(options.requested_by),
         "reason": options.reason,
     }
 

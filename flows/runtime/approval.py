@@ -9,12 +9,17 @@ from __future__ import annotations
 
 from flows.declarations.backups import DisasterRestore
 from flows.runtime.approval_model import Approval, ApprovalNeeded, ApprovalRequest
+from flows.runtime.requester import name_requester
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message, Options
 from tasks.base.output.progress import emit
 from tasks.base.run import current_run
 from tasks.errors import Refused
 from tasks.machines.plans.model import Plan
+
+_UNNAMED = "an unnamed user"
+#: Leaves room for the second name in a record.
+_MAX_NAME_LENGTH = 200
 
 
 def confirm_or_ask_for_approval(cluster: Cluster, options: DisasterRestore) -> ApprovalRequest | None:
@@ -40,7 +45,7 @@ def build_approval_request(confirm: str, seconds: float, requested_by: str, reas
         return None
     from flows.runtime.prefect.suspend import read_last_approval
 
-    return ApprovalRequest(seconds, requested_by, reason, *read_last_approval(expired))
+    return ApprovalRequest(seconds, name_requester(requested_by), reason, *read_last_approval(expired))
 
 
 def confirmation_expiry_reason() -> str:
@@ -95,8 +100,22 @@ def require_approval(plan: Plan, request: ApprovalRequest) -> Approval:
         raise approval_needed_error(plan, request, f"{answer.cluster!r} was typed, which is not this cluster's name.")
     if request.digest != plan.digest:
         raise approval_needed_error(plan, request)
-    emit("info", f"approved by {answer.requested_by or 'an unnamed person'}: {answer.reason}")
+    emit("info", f"approved by {answer.approved_by or _UNNAMED}: {answer.reason}")
     return answer
+
+
+def name_requesters(typed_name: str, request: ApprovalRequest | None) -> str:
+    """Return who has requested the current run, and who has approved it: ``alice, approved by bob``.
+
+    Both are one text, since the records on hosts and in stores have one field for that.
+
+    Args:
+        typed_name: The option ``requested_by``.
+    """
+    requester = name_requester(typed_name)
+    if request is None or request.answer is None:
+        return requester
+    return f"{requester[:_MAX_NAME_LENGTH] or _UNNAMED}, approved by {request.answer.approved_by or _UNNAMED}"
 
 
 _CHANGED = "The hosts have changed since the plan was approved, and so has the plan."

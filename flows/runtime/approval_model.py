@@ -13,7 +13,7 @@ class Approval:
 
     cluster: str
     reason: str
-    requested_by: str = ""
+    approved_by: str = ""
 
 
 @dataclass(frozen=True)

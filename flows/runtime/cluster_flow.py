@@ -14,7 +14,6 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from importlib import import_module
-from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 from flows.declarations.options import FlowOptions
@@ -93,11 +92,12 @@ class DirectFlow(Generic[OptionsT, ReportT]):
         with report_slow_steps():
             try:
                 loaded_cluster = load_flow_cluster(cluster, options)
-                with use_cluster(loaded_cluster), keep_connections_open(), _keep_overview_current(loaded_cluster):
+                overview = _keep_overview_current(loaded_cluster, is_monitor=options.flow.section == "Monitor")
+                with use_cluster(loaded_cluster), keep_connections_open(), overview:
                     report = self.function(loaded_cluster, options)
-                self._publish_report(loaded_cluster, report)
-                if report.exit_code:
-                    raise FlowFailed(report)
+                    self._publish_report(loaded_cluster, report)
+                    if report.exit_code:
+                        raise FlowFailed(report)
                 return report
             finally:
                 close_unused_connections()
@@ -110,19 +110,29 @@ class DirectFlow(Generic[OptionsT, ReportT]):
 
 
 @contextmanager
-def _keep_overview_current(cluster: Cluster) -> Iterator[None]:
-    """Show a flow's changes in Prefect's UI when it has ended, failed or waits for approval.
+def _keep_overview_current(cluster: Cluster, *, is_monitor: bool = False) -> Iterator[None]:
+    """Show in Prefect's UI what a flow has changed or learned, when it has ended, failed or waits for approval.
 
-    That takes a whole check, so it is left out if the run is cancelled or interrupted.
+    That may take a whole check, so it is left out if the run is cancelled or interrupted.
+
+    Args:
+        is_monitor: Whether the flow publishes what it learns itself.
     """
+
+    def update(error: EtcdFlowsError | None) -> None:
+        run = current_run()
+        if run.has_ui and not run.was_interrupted and (run.changed or not is_monitor):
+            from flows.runtime.overview import update_overview  # takes time, and runs without Prefect don't need it
+
+            update_overview(cluster, error)
+
     try:
         with _publish_store_changes(cluster):
             yield
-    except (EtcdFlowsError, ApprovalNeeded):
-        if not current_run().was_interrupted:
-            _update_overview(cluster)
+    except (EtcdFlowsError, ApprovalNeeded) as error:
+        update(error if isinstance(error, EtcdFlowsError) else None)
         raise
-    _update_overview(cluster)
+    update(None)
 
 
 @contextmanager
@@ -133,9 +143,7 @@ def _publish_store_changes(cluster: Cluster) -> Iterator[None]:
     def publish_changes() -> None:
         while not ended.wait(STORE_CHANGE_DELAY_SECONDS):
             if run.unpublished_store_change.is_set():
-                from tasks.health.checks.overview import (
-                    publish_backup_overview,  # takes time, and most runs end earlier
-                )
+                from flows.runtime.overview import publish_backup_overview  # takes time, and most runs end earlier
 
                 run.unpublished_store_change.clear()
                 publish_backup_overview(cluster)
@@ -146,14 +154,6 @@ def _publish_store_changes(cluster: Cluster) -> Iterator[None]:
         yield
     finally:
         ended.set()
-
-
-def _update_overview(cluster: Cluster) -> None:
-    if current_run().has_ui and current_run().changed:
-        from tasks.health.checks.overview import update_overview  # takes time, and runs without Prefect don't need it
-
-        # It is imported by name, as Prefect loads a flow: that module imports this one.
-        update_overview(cluster, resolve_name("flows.check_cluster:judge_cluster"))
 
 
 _skips_prefect: ContextVar[bool] = ContextVar("skips_prefect", default=False)

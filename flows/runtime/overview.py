@@ -1,4 +1,4 @@
-"""Keeping a cluster's line on the overview page current: after each check, and after each change."""
+"""Keeping a cluster's line on the overview page current: after each check, change and failure."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tasks.base.output.promises import Promise, summarize_promises
 from tasks.base.run import current_run, task
 from tasks.data.snapshots.catalog import Catalog, open_repository
 from tasks.data.snapshots.display.choices import build_snapshot_list
-from tasks.errors import EtcdFlowsError, to_single_line
+from tasks.errors import EtcdFlowsError, InputError, LockHeld, Refused, to_single_line
 from tasks.health.advice.evidence import NewestBackup
 from tasks.health.advice.model import Advice
 from tasks.health.advice.newest_backup import summarize_backups
@@ -25,10 +25,32 @@ from tasks.health.summary import find_backup_figures
 from tasks.health.verdict import Verdict
 
 
+def update_overview(cluster: Cluster, error: EtcdFlowsError | None) -> None:
+    """Check again what the current run has changed, or has reason to doubt, and publish it.
+
+    Args:
+        error: What has ended the run; None if it has succeeded, or waits for approval.
+    """
+    changed = current_run().changed
+    # Bad input and another run's lock say nothing about the cluster; a refusal may be about a store.
+    has_problem = error is not None and error.exit_code != InputError.exit_code and not isinstance(error, LockHeld)
+    has_failed = has_problem and error is not None and error.exit_code != Refused.exit_code
+    checks_members = "members" in changed or has_failed or _contradicts_page(cluster)
+    if changed or has_problem or checks_members:
+        _check_again(cluster, checks_members=checks_members)
+
+
+def _contradicts_page(cluster: Cluster) -> bool:
+    """Whether the current run saw all members serve, and the page does not call them healthy, or the reverse."""
+    run = current_run()
+    part = None if run.saw_all_members_serve is None else run.read_line(cluster.name, "members")
+    return part is not None and run.saw_all_members_serve != (part.state == "healthy")
+
+
 @task("update-overview")
-def update_overview(cluster: Cluster) -> None:
-    """Check again what this run has changed, and publish it. What can't be read is shown there, and raises no error."""
-    if "members" in current_run().changed:
+def _check_again(cluster: Cluster, *, checks_members: bool) -> None:
+    """What can't be read is shown on the page, and raises no error."""
+    if checks_members:
         observed = datetime.now(UTC)
         try:
             publish_member_overview(judge_cluster(inspect_health(cluster)), observed)
@@ -72,7 +94,10 @@ def publish_backup_overview(cluster: Cluster) -> None:
     verdict = judge_stores(cluster, *_read_and_publish_snapshots(cluster, now))
     latest, drill = find_backup_figures(verdict.observation.catalogs)
     # Times, not ages: the overview page is read long after it was written.
-    cells = {"last drill": f"{drill.ended_at:%b %d %R}" if drill else "never"}
+    are_all_read = len(verdict.observation.catalogs) == len(cluster.snapshots.stores)
+    cells = {"last drill": "never"} if are_all_read else {"last backup": "unknown", "last drill": "unknown"}
+    if drill:
+        cells["last drill"] = f"{drill.ended_at:%b %d %R}"
     if latest:  # with continuous-backup, later than the last snapshot
         cells["last backup"] = f"{datetime.fromtimestamp(latest.as_of, UTC):%b %d %R}"
     promises = verdict.store_promises
@@ -119,6 +144,7 @@ def _publish_part(
         blocks += render_steps(advice.steps, advice.alternatives, indent=0)
     part = LinePart(
         cluster=cluster.name,
+        file_name=cluster.source.stem if cluster.source else cluster.name,
         subject=subject,
         run=run.id,
         observed=observed,

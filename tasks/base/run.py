@@ -30,7 +30,7 @@ from tasks.base.output.blocks import Block, map_texts
 from tasks.base.output.overview_line import LinePart, LineSubject
 from tasks.base.output.progress import emit, warn_about_retry
 from tasks.base.output.snapshot_list import SnapshotList
-from tasks.errors import EtcdFlowsError
+from tasks.errors import EtcdFlowsError, InputError
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -175,6 +175,9 @@ class Run:
         has_ui: Whether what it publishes is shown in Prefect's UI.
         url: Its page in Prefect's UI; empty if there is none.
         deployed: Whether a Prefect worker started it from a deployment: no person waits for this process.
+        is_attended: Whether a person or a script started it from a deployment, and not a schedule or an automation.
+        verified_user: Who started it, as the proxy in front of Prefect has verified; otherwise empty.
+        saw_all_members_serve: Whether they did when it last asked them; None if it has not.
         attempt: 1, or more if Prefect has started the same run again.
         repeats_planning: Whether a run that was resumed after an approval is still planning. These tasks are no nodes:
             the graph has them from before the approval, and Prefect shrinks all labels if there are too many.
@@ -187,6 +190,9 @@ class Run:
     has_ui = False
     url = ""
     deployed = False
+    is_attended = False
+    verified_user = ""
+    saw_all_members_serve: bool | None = None
     attempt = 1
     repeats_planning = False
 
@@ -236,6 +242,10 @@ class Run:
 
     def publish_line(self, part: LinePart) -> None:
         """Replace a part of a cluster's line on the overview page. Returns immediately."""
+
+    def read_line(self, cluster_name: str, subject: LineSubject) -> LinePart | None:
+        """Return a part of a cluster's line on the overview page; None if there is none, or it can't be read."""
+        return None
 
     def format_message(self, message: Wording) -> str:
         """Return a message as text for what this run publishes; in Prefect's UI, commands may be deployments."""
@@ -287,6 +297,11 @@ def warn_once(text: str) -> None:
     if text not in run.shown_warnings:
         run.shown_warnings.add(text)
         emit("warning", text)
+
+
+def is_mistake_in_form(error: BaseException) -> bool:
+    """Whether an error is for the person who has started the current run, and says nothing about the cluster."""
+    return isinstance(error, InputError) and current_run().is_attended
 
 
 def current_run() -> Run:

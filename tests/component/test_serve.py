@@ -353,7 +353,7 @@ def assert_repeated_restore_is_refused(site: ServeSite, snapshot: str) -> None:
     assert site.run("etcdctl", "alpha", "--", "put", "key", "bad").returncode == 0
     repeated = site.trigger("disaster-restore", "alpha", "-p", f"snapshot={snapshot}", "--confirm", "alpha")
     assert (repeated["code"], repeated["state"]) == (3, "Refused"), repeated
-    assert repeated["message"].endswith(f"with cluster=alpha, snapshot={snapshot}, confirm=alpha, again=true")
+    assert repeated["message"].endswith(f"with Cluster: alpha, Snapshot: {snapshot}, Confirm: alpha, Again: on")
 
 
 def import_snapshot(site: ServeSite) -> None:
@@ -383,7 +383,7 @@ def test_a_restore_is_approved_by_plain_http(site: ServeSite) -> None:
     (snapshot,) = assert_all_snapshots_are_listed(site)
     assert f"snapshot {snapshot[-8:]} stored" in backup["message"]
     assert site.trigger("check-cluster", "alpha")["code"] == 0
-    (line,) = (line for line in site.request("GET", page)["data"].splitlines() if line.startswith("| alpha"))
+    line = next(line for line in site.request("GET", page)["data"].splitlines() if line.startswith("| alpha"))
     assert "[healthy](../../runs/flow-run/" in line
     run = restore_by_http(site, snapshot="latest")
 
@@ -406,7 +406,7 @@ def test_a_restore_is_approved_by_plain_http(site: ServeSite) -> None:
     assert "lost       whatever was written after" in state["message"], "the runbook for curl prints it"
     assert f"[healthy](../../runs/flow-run/{run})" in site.request("GET", page)["data"]
     record = json.loads(max((site.directory / "hosts/alpha/var/lib/etcd").glob("*/timeline.json")).read_text())
-    assert (record["requested_by"], record["reason"]) == ("J. Doe", "second yes")
+    assert (record["requested_by"], record["reason"]) == ("an unnamed user, approved by J. Doe", "second yes")
     labels = ["inspect cluster", "check preconditions", "fetch snapshot", "prepare restore"]  # once, in three attempts
     labels += [f"{verb} etcd-01" for verb in ("copy data", "stop", "start")]
     labels += ["trial start", "verify data", "back up", "read members", "update overview"]

@@ -30,6 +30,7 @@ from deployments.server.automations import build_automation_specs, missed_backup
 from deployments.server.register import RegistrationPlan, _build_fields, plan_registration, register_deployments
 from deployments.server.specs import (
     DEFAULT_QUEUE,
+    FILE_SCHEDULES_KEY,
     SCHEDULED_QUEUE,
     SNAPSHOTS_QUEUE,
     ClusterEntry,
@@ -325,20 +326,27 @@ def test_clusters_of_another_machine_stay() -> None:
 
 @pytest.mark.parametrize("name", [BACKUP, VERIFICATION])
 @pytest.mark.parametrize(
-    ("edit", "change"),
-    [({}, "keep"), (None, "change"), ({"cron": "0 0 * * *"}, "change"), ({"timezone": "Asia/Tokyo"}, "change")],
+    ("edit", "named", "change"),
+    [
+        ({}, ["prod-a"], "keep"),
+        (None, [], "change"),
+        ({"cron": "0 0 * * *"}, [], "keep"),
+        ({"cron": "0 0 * * *"}, ["prod-a"], "change"),
+        ({"timezone": "Asia/Tokyo"}, ["prod-a"], "change"),
+    ],
 )
-def test_a_schedule_that_was_deleted_or_edited_in_the_ui_is_restored(
-    name: str, edit: dict[str, str] | None, change: str
+def test_a_deleted_schedule_is_restored_and_an_edited_one_only_on_request(
+    name: str, edit: dict[str, str] | None, named: list[str], change: str
 ) -> None:
-    """Backups would have ended, and no restart of `serve` would bring them back."""
     clusters = {"prod-a": continuous_cluster()}
     registered = register(clusters)
     (schedule,) = registered[name]["schedules"]
     registered[name]["schedules"] = [{"slug": "own", "active": True, "schedule": {"interval": 60.0}}]
     if edit is not None:
         registered[name]["schedules"].append(schedule | {"active": False, "schedule": schedule["schedule"] | edit})
-    assert plan_registration(fake_client(registered), clusters, "").changes[name] == change
+    plan = plan_registration(fake_client(registered), clusters, "", named=named)
+    assert plan.changes[name] == change
+    assert ("was edited in the UI, and stays so" in format_plain(plan.render())) == (bool(edit) and not named)
 
 
 def test_an_old_copy_of_a_cluster_file_does_not_end_backups() -> None:
@@ -385,6 +393,7 @@ def test_a_plan_shows_if_an_old_copy_would_make_backups_rarer() -> None:
     registered = register(clusters)
     (schedule,) = registered[BACKUP]["schedules"]
     schedule["schedule"] = {"cron": "*/15 * * * *"}
+    registered[BACKUP]["parameter_openapi_schema"][FILE_SCHEDULES_KEY][schedule["slug"]] = schedule["schedule"]
     text = format_plain(plan_registration(fake_client(registered), clusters, "").render())
     assert f"{BACKUP}  (0 */6 * * * UTC, instead of */15 * * * *)" in text
     schedule["schedule"] = {"interval": 900.0}  # edited in the UI
@@ -490,13 +499,19 @@ def test_a_copied_cluster_file_does_not_stop_the_service(tmp_path: Path, monkeyp
     assert "have `name: alpha`" in result.stderr
 
 
+RESPONSES_TO_A_PAUSE: dict[str, tuple[int, object]] = {
+    **{f"POST /{objects}/filter": (200, []) for objects in ("variables", "flow_runs", "artifacts/latest")},
+    "GET /variables/name/": (404, {}),
+    "POST /variables/": (201, {"id": uuid4(), "name": "etcd_flows_paused_prod_a", "value": ""}),
+    "POST /artifacts/": (201, {"id": uuid4()}),
+}
+
+
 @pytest.mark.parametrize(("until", "runs"), [("1h", "are paused until 20"), ("now", "are active again, but")])
 def test_a_monitoring_host_that_is_down_does_not_hide_a_pause(tmp_path: Path, until: str, runs: str) -> None:
     file, ssh = tmp_path / "prod-a.yaml", f"{{port: {free_port()}}}"
     file.write_text(f"name: prod-a\n{HOSTS}ssh: {ssh}\nmonitoring: {{host: {{machine: 127.0.0.1}}}}\n")
-    variable = {"id": uuid4(), "name": "etcd_flows_paused_prod_a", "value": ""}
-    responses = {"GET /variables/name/": (404, {}), "POST /variables/": (201, variable)}
-    with scripted_api(responses):
+    with scripted_api(RESPONSES_TO_A_PAUSE):
         report = json.loads(invoke(["pause", str(file), "--until", until, "--json"]).stdout)
     assert report["error"] == HostUnreachable.__name__
     assert f"scheduled runs {runs}" in report["errors"][0]["state"]
@@ -506,8 +521,7 @@ def test_a_pause_needs_no_installed_monitoring(tmp_path: Path) -> None:
     file = tmp_path / "prod-a.yaml"
     hosts = "hosts: [{name: etcd-01, address: 127.0.0.1, connection: local}]"
     file.write_text(f"name: prod-a\n{hosts}\nssh: {{sudo: none}}\nmonitoring: {{host: {{machine: etcd-01}}}}\n")
-    variable = {"id": uuid4(), "name": "etcd_flows_paused_prod_a", "value": ""}
-    with scripted_api({"GET /variables/name/": (404, {}), "POST /variables/": (201, variable)}):
+    with scripted_api(RESPONSES_TO_A_PAUSE):
         result = invoke(["pause", str(file), "--until", "1h", "--json"])
     assert result.exit_code == 0, result.output
     assert json.loads(result.stdout)["alerts_silenced"] is False

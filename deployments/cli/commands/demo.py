@@ -245,10 +245,12 @@ def _run_with_ui(demo: Demo) -> None:
         print_blocks([CommandLine(f"cat {shlex.quote(str(server.auth_file))}", login)])
         demo.environment |= server.client_settings()
         demo.run_scenario()
+        demo.run_command("check-cluster")  # so that the newest check in the UI is not the one after the kill
         _print_title("Look around")
+        print_message(f"The cluster's state, with links to its snapshots, runs and forms: {server.find_overview_url()}")
         print_message(f"Runs, with their graphs and reports: {format_ui_link(server.url, 'runs')}")
         print_message("Plans and reports are under each run's Artifacts.")
-        print_message("Checks have failed when no cluster existed yet, and after the kill.")
+        print_message("Two earlier checks have failed, as they should: before the cluster existed, and after the kill.")
         print_message(f"Forms that start a backup or a restore: {format_ui_link(server.url, 'deployments')}")
         with suppress(KeyboardInterrupt):
             print_message(f"The cluster and the UI keep running; {SERVE_READY_MESSAGE}.")

@@ -9,9 +9,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+import httpx
+
 from deployments.cli.commands.serve import CHILD_STOP_SECONDS, RUN_SHUTDOWN_SECONDS, SERVE_READY_MESSAGE
 from deployments.server.api import LocalPrefectServer
 from deployments.server.process import terminate_process
+from flows.runtime.prefect.links import OVERVIEW_PAGE_KEY, format_artifact_page, format_ui_link
 from tasks.base.polling import NO_TIMEOUT, poll_for
 from tasks.errors import EtcdFlowsError
 
@@ -44,6 +47,20 @@ class DemoServer:
             "PREFECT_API_AUTH_STRING": self.auth_file.read_text().strip(),
             "PREFECT_HOME": str(self.directory / "client"),
         }
+
+    def find_overview_url(self) -> str:
+        """Return the URL of the page with all clusters, which ``serve`` has created.
+
+        Raises:
+            EtcdFlowsError: The server does not name it.
+        """
+        user, _, password = self.auth_file.read_text().strip().partition(":")
+        url = f"{self.url}/api/artifacts/{OVERVIEW_PAGE_KEY}/latest"
+        try:
+            page = httpx.get(url, auth=(user, password), trust_env=False, timeout=60).raise_for_status().json()
+        except httpx.HTTPError as error:
+            raise EtcdFlowsError("the demo's Prefect server does not respond", remedy=f"see {self.log}") from error
+        return format_ui_link(self.url, format_artifact_page(page["id"]))
 
     def wait(self, message: str | None = None) -> None:
         """Wait until the server has printed a message; without one, until Ctrl-C.

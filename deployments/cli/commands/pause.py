@@ -10,11 +10,7 @@ import click
 from pydantic_core import from_json
 
 from deployments.cli.cluster_files import load_cluster_with_secrets
-from deployments.cli.command_builder import (
-    CommandWithProgress,
-    cluster_argument,
-    json_option,
-)
+from deployments.cli.command_builder import CommandWithProgress, cluster_argument, json_option
 from deployments.cli.output import print_report
 from deployments.server.api import configure_prefect_client, translate_api_errors
 from tasks.base.config.cluster import Cluster
@@ -113,13 +109,18 @@ def _parse_end(text: str, now: datetime) -> datetime | None:
 
 def _pause_schedules(cluster: Cluster, end: datetime | None) -> None:
     url = configure_prefect_client()
+    from prefect.client.orchestration import get_client
     from prefect.variables import Variable
 
-    from flows.runtime.prefect.schedules import pause_variable_name
+    from flows.runtime.prefect.overview import update_overview_page
+    from flows.runtime.prefect.pauses import label_upcoming_runs, pause_variable_name
 
     with translate_api_errors(url, "it is unknown whether scheduled runs are paused"):
         value = (end or datetime.now(UTC)).isoformat()
         Variable.set(pause_variable_name(cluster.name), value, tags=[cluster.name], overwrite=True)
+        with get_client(sync_client=True) as client:
+            label_upcoming_runs(client, cluster.source.stem if cluster.source else cluster.name, end)
+            update_overview_page(client)
 
 
 def _replace_silence(cluster_name: str, alertmanager: ProgramCli, shell: Shell, end: datetime | None) -> None:

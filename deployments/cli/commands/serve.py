@@ -48,7 +48,7 @@ from deployments.server.process import (
 )
 from flows.declarations.clusters import CheckCluster
 from flows.declarations.deployments import deployment_name
-from flows.runtime.prefect.links import format_ui_link
+from flows.runtime.prefect.links import format_artifact_page, format_ui_link
 from tasks.base.config.cluster import Cluster
 from tasks.base.output.blocks import CommandLine
 from tasks.base.output.units import plural
@@ -332,7 +332,7 @@ def _register(
             automations.register_automations(client, specs, "", clusters=names)
         register_deployments(client, plan, options.limit)
         unchecked_names = add_missing_lines(client, [cluster.name for cluster in clusters.values()])
-        page = f"artifacts/artifact/{update_overview_page(client)}"
+        page = format_artifact_page(update_overview_page(client))
         print_message(f"all clusters on one page: {format_ui_link(url.removesuffix('/api'), page)}")
         if starts_first_checks:
             _start_checks(client, [file for file, cluster in clusters.items() if cluster.name in unchecked_names])

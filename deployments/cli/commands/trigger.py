@@ -13,17 +13,14 @@ import click
 import httpx
 from pydantic_core import from_json
 
-from deployments.cli.command_builder import (
-    CommandWithProgress,
-    cluster_argument,
-    json_option,
-)
+from deployments.cli.command_builder import CommandWithProgress, cluster_argument, json_option
 from deployments.cli.output import print_message, print_report
 from deployments.server.api import PrefectApiError, configure_prefect_client, translate_api_errors
 from flows.declarations import FLOWS, FLOWS_BY_NAME
 from flows.declarations.clusters import CheckCluster
 from flows.declarations.options import SHARED_DEPLOYMENT_TAG
 from flows.runtime.prefect.links import format_ui_link
+from tasks.base.local.user import describe_local_user
 from tasks.base.messages import NO_CLUSTER, Command, Message, Wording
 from tasks.base.output.blocks import Block, Text, Verbatim
 from tasks.base.output.report import RenderOnly, Report
@@ -47,7 +44,7 @@ class TriggerReport(Report):
     """Id of the run."""
     name: str
     state: str
-    """Prefect's name; `Refused` and `BadInput` stand for exit codes 3 and 2."""
+    """Prefect's name; `Refused` and `BadInput` stand for exit codes 3 and 2, `Degraded` for 0."""
     message: str
     is_detached: RenderOnly[bool]
     is_completed: RenderOnly[bool]
@@ -139,6 +136,8 @@ def run_trigger(
 
         with translate_api_errors(url), get_client(sync_client=True) as client:
             deployment = _find_deployment(client, flow, cluster_name)
+            if "requested_by" in deployment.schema.get("properties", {}):
+                parameters.setdefault("requested_by", describe_local_user())
             ui_url = url.removesuffix("/api")
             interruption = _describe_interruption(
                 "a run may have been started", format_ui_link(ui_url, "runs"), cluster_name
@@ -163,6 +162,8 @@ def run_trigger(
                     ) from error
     except KeyboardInterrupt:
         raise interruption from None
+    from flows.runtime.prefect.flow import DEGRADED_STATE
+
     state = run.state
     report = TriggerReport(
         run=str(run.id),
@@ -170,7 +171,7 @@ def run_trigger(
         state=(state.name if state else None) or "Unknown",
         message=(state.message if state else None) or "",
         is_detached=detach,
-        is_completed=state is not None and state.is_completed(),
+        is_completed=state is not None and (state.is_completed() or state.name == DEGRADED_STATE),
     )
     return print_report(report, as_json=as_json)
 

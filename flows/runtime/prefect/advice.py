@@ -5,14 +5,13 @@
 2. Whatever is sent to Prefect (log lines, states, artifacts, events, the overview page, the approval form) becomes text
    in ``format_message`` of the current run (:class:`tasks.base.run.Run`).
 3. If the run's cluster has deployments, that is :meth:`DeployedCluster.format_message`: a command becomes a deployment
-   to run, and an option becomes a parameter. Otherwise, it is the command line that a terminal shows.
+   to run, and an option a field of its form. Otherwise, it is the command line that a terminal shows.
 
 Files on hosts, and the reports and errors that callers get, keep their command lines.
 """
 
 from __future__ import annotations
 
-import json
 import os
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -27,7 +26,7 @@ from prefect.exceptions import ObjectNotFound
 from flows.declarations import FLOWS
 from flows.declarations.clusters import CheckCluster
 from flows.declarations.deployments import DEFAULT_WORK_POOL, deployment_name
-from flows.declarations.options import FlowOption
+from flows.declarations.options import FlowOption, format_field_title
 from tasks.base.config.load import find_cluster_file
 from tasks.base.messages import Command, Message, Options, Wording
 from tasks.errors import InputError
@@ -61,6 +60,8 @@ class DeployedCluster:
 
     def _format_command(self, command: Command) -> str:
         """The deployment with its parameters. A command that is no flow stays one, with a name instead of a path."""
+        if command.name == "snapshots list" and not command.words:
+            return f"the page {self.name}-snapshots"
         declaration = next((declared for declared in FLOWS if declared.flow.name == command.name), None)
         parameters = convert_to_parameters(declaration.options(), command.words) if declaration else None
         if parameters is None:
@@ -82,8 +83,8 @@ def _format_parameters(flow: str, options: Options) -> str:
         if parameters is None:
             continue
         (name, value), *_ = parameters.items()
-        lacks_value = len(options.words) == 1 and not isinstance(value, bool)
-        return f"parameter {name}" if lacks_value else _format_assignments(parameters)
+        names_field = len(options.words) == 1 and value is not False
+        return f'"{format_field_title(name)}"' if names_field else _format_assignments(parameters)
     return str(options)
 
 
@@ -136,10 +137,13 @@ def convert_to_parameters(options: Sequence[FlowOption], words: Iterable[str]) -
 
 
 def _format_assignments(parameters: Mapping[str, object]) -> str:
-    return ", ".join(f"{name}={_format_value(value)}" for name, value in parameters.items())
+    return ", ".join(f"{format_field_title(name)}: {_format_value(value)}" for name, value in parameters.items())
 
 
 def _format_value(value: object) -> str:
-    """A single word as it is; anything else as JSON."""
-    is_word = isinstance(value, str) and len(value.split()) == 1
-    return str(value) if is_word else json.dumps(value, ensure_ascii=False)
+    """What to do with a field. The quotes show where a text ends; the form also accepts it with them."""
+    if isinstance(value, bool):
+        return "on" if value else "off"
+    if isinstance(value, list):
+        return " and ".join(map(_format_value, value))
+    return str(value) if len(str(value).split()) == 1 else f'"{value}"'

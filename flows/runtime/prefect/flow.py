@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing, nullcontext
 from pathlib import PurePath
 from typing import Annotated, Any, Protocol, get_args, get_origin
 
@@ -22,18 +23,20 @@ from flows.declarations.options import FlowOption, FlowOptions
 from flows.runtime.approval_model import ApprovalNeeded
 from flows.runtime.prefect.advice import find_deployed_cluster, format_option_help
 from flows.runtime.prefect.failures import publish_run_failure
+from flows.runtime.prefect.form_input import read_form_options
 from flows.runtime.prefect.interruption import build_interruption_hooks
 from flows.runtime.prefect.logs import RESULT_LOGGER_NAME, quiet_engine_logs, write_run_log
 from flows.runtime.prefect.recorders import SUPERSEDED_STATE, yield_to_newer_recorder
-from flows.runtime.prefect.run import API_RETRY_SECONDS, use_prefect_run
+from flows.runtime.prefect.run import API_RETRY_SECONDS, describe_overview_page, use_prefect_run
 from flows.runtime.prefect.schedules import SKIPPED_STATE, scheduled_run_skip_reason
 from flows.runtime.prefect.suspend import suspend_until_approved
+from tasks.base.output.blocks import Block
 from tasks.base.output.errors import render_error
 from tasks.base.output.plain import format_plain, format_state_message
-from tasks.base.output.report import Report
+from tasks.base.output.report import FlowFailed, Report
 from tasks.base.polling import NO_TIMEOUT, poll_for
 from tasks.base.run import THREADS, current_run
-from tasks.errors import EtcdFlowsError
+from tasks.errors import EtcdFlowsError, InputError
 
 #: Characters of a run's name that Prefect's lists still show on one line.
 MAX_RUN_NAME_LENGTH = 100
@@ -55,8 +58,12 @@ class RunnableFlow(Protocol):
         """Run the flow as part of the current run."""
 
 
-def build_prefect_flow(direct_flow: RunnableFlow) -> Flow[..., Any]:
-    """Create the Prefect flow. However it is started, it ends in the state of :func:`run_to_prefect_state`."""
+def build_prefect_flow(direct_flow: RunnableFlow, *, is_command: bool = False) -> Flow[..., Any]:
+    """Create the Prefect flow. However it is started, it ends in the state of :func:`run_to_prefect_state`.
+
+    Args:
+        is_command: Whether the command line runs it, which does not take its result from the state.
+    """
     options_class, signature = direct_flow.options_class, _build_signature(direct_flow.options_class)
 
     def run(*args: Any, **kwargs: Any) -> Any:
@@ -64,15 +71,17 @@ def build_prefect_flow(direct_flow: RunnableFlow) -> Flow[..., Any]:
         cluster_name = parameters.pop("cluster")
 
         def run_flow() -> Report:
-            options, deployed_run = options_class.from_parameters(parameters), _get_deployed_run()
-            if deployed_run and options_class.flow.always_running:
-                with yield_to_newer_recorder(deployed_run):
-                    return direct_flow.run(cluster_name, options)
-            return direct_flow.run(cluster_name, options)
+            deployed_run = _get_deployed_run()
+            if deployed_run is None:
+                return direct_flow.run(cluster_name, options_class.from_parameters(parameters))
+            is_recorder = options_class.flow.always_running
+            # Closing sends what is waiting, also after a mistake that ends the run before the flow starts.
+            with closing(current_run()), yield_to_newer_recorder(deployed_run) if is_recorder else nullcontext():
+                return direct_flow.run(cluster_name, read_form_options(options_class, parameters))
 
         quiet_engine_logs(str(flow_run.id))
         with use_prefect_run(find_deployed_cluster(cluster_name)):
-            return run_to_prefect_state(run_flow)
+            return run_to_prefect_state(run_flow, is_command=is_command)
 
     run.__name__ = run.__qualname__ = options_class.flow.module_name
     run.__module__ = direct_flow.function.__module__
@@ -92,9 +101,12 @@ def build_prefect_flow(direct_flow: RunnableFlow) -> Flow[..., Any]:
 def format_flow_run_name(options_class: type[FlowOptions], parameters: Mapping[str, Any]) -> str:
     """Name of a run in Prefect's UI: a cluster file without its path, and ``plan to`` if only a plan is shown."""
     cluster = PurePath(str(parameters["cluster"]))
-    options = options_class.from_parameters({name: value for name, value in parameters.items() if name != "cluster"})
     short = cluster.stem if cluster.suffix in (".yaml", ".yml") else cluster.name or str(cluster)
-    text = options.run_name(short)
+    values = {name: value for name, value in parameters.items() if name != "cluster"}
+    try:
+        text = read_form_options(options_class, values).run_name(short)
+    except InputError:  # the run reports it; from here, it would be a crash
+        text = f"{options_class.flow.name} of {short}"
     text = f"plan to {text}" if parameters.get("plan_only") else text
     return text if len(text) <= MAX_RUN_NAME_LENGTH else f"{text[: MAX_RUN_NAME_LENGTH - 3]}..."
 
@@ -109,7 +121,7 @@ def _build_signature(options_class: type[FlowOptions]) -> inspect.Signature:
 
 
 def _build_parameter(option: FlowOption, flow_name: str) -> inspect.Parameter:
-    field = Field(description=format_option_help(option.help, flow_name), ge=option.minimum)
+    field = Field(description=format_option_help(option.help, flow_name), ge=option.minimum, le=option.maximum)
     return inspect.Parameter(
         option.name,
         inspect.Parameter.POSITIONAL_OR_KEYWORD,
@@ -133,6 +145,8 @@ def _to_json_default(default: Any) -> Any:
 
 #: Names of states by exit code; ``etcd-flows trigger`` converts them back.
 STATE_NAMES_BY_EXIT_CODE = {1: "Failed", 2: "BadInput", 3: "Refused"}
+#: Name of the state of a check that has exit code 0, although a promise does not hold.
+DEGRADED_STATE = "Degraded"
 
 
 class RunPaused(BaseException):
@@ -143,13 +157,14 @@ class RunPaused(BaseException):
     """
 
 
-def run_to_prefect_state(run: Callable[[], Report]) -> State[Any]:
+def run_to_prefect_state(run: Callable[[], Report], *, is_command: bool = False) -> State[Any]:
     """Run a flow, and return the state that matches its output and exit code on the command line.
 
-    The state's data is the report or the error, which Prefect returns to the flow's caller, or raises there.
+    The state's data is the report or the error, which Prefect returns to the flow's caller, or raises there. So a
+    degraded result is a failed state only if no Python code waits for it: in a run of a deployment or of a command.
     """
     try:
-        state = _run_unless_skipped(run)
+        state = _run_unless_skipped(run, has_caller=not (is_command or current_run().deployed))
     except ApprovalNeeded as approval:
         suspend_until_approved(approval)
     except Pause:
@@ -159,7 +174,7 @@ def run_to_prefect_state(run: Callable[[], Report]) -> State[Any]:
     return state
 
 
-def _run_unless_skipped(run: Callable[[], Report]) -> State[Any]:
+def _run_unless_skipped(run: Callable[[], Report], *, has_caller: bool) -> State[Any]:
     try:
         if reason := scheduled_run_skip_reason():
             write_run_log(RESULT_LOGGER_NAME, logging.INFO, reason)
@@ -173,13 +188,23 @@ def _run_unless_skipped(run: Callable[[], Report]) -> State[Any]:
         if not isinstance(error, EtcdFlowsError):
             raise
         blocks = current_run().format_messages_in(render_error(error))
-        write_run_log(RESULT_LOGGER_NAME, logging.ERROR, format_plain(blocks))
+        write_run_log(RESULT_LOGGER_NAME, logging.ERROR, _format_result(blocks))
         message = format_state_message(blocks, failed=True)
         return Failed(name=STATE_NAMES_BY_EXIT_CODE[error.exit_code], message=message, data=error)
     blocks = current_run().format_messages_in(report.render())
-    write_run_log(RESULT_LOGGER_NAME, logging.INFO, format_plain(blocks))
+    write_run_log(RESULT_LOGGER_NAME, logging.INFO, _format_result(blocks))
+    if report.is_degraded:
+        message = format_state_message(blocks, failed=True)
+        if has_caller:
+            return Completed(name=DEGRADED_STATE, message=message, data=report)
+        return Failed(name=DEGRADED_STATE, message=message, data=FlowFailed(report))
     name = SUPERSEDED_STATE if current_run().superseded.is_set() else "Completed"
     return Completed(name=name, message=format_state_message(blocks, failed=False), data=report)
+
+
+def _format_result(blocks: Sequence[Block]) -> str:
+    """The last message in a run's log. Unlike the message of its state, it can have links."""
+    return "\n\n".join(filter(None, (format_plain(blocks), describe_overview_page())))
 
 
 def wait_for_prefect_api() -> None:

@@ -15,6 +15,7 @@ from flows.runtime.interruption import report_interruption
 from flows.runtime.load import load_cluster_with_keys
 from flows.runtime.prefect.advice import DeployedCluster
 from flows.runtime.prefect.final_message import replace_final_message, replace_final_message_later
+from flows.runtime.prefect.form_input import read_form_options
 from flows.runtime.prefect.logs import STEP_LOGGER_NAME
 from flows.runtime.prefect.run import PrefectRun
 from tasks.base.config.current_cluster import use_cluster
@@ -23,6 +24,7 @@ from tasks.base.output.errors import render_error
 from tasks.base.output.plain import format_plain, format_state_message
 from tasks.base.output.progress import emit_blocks
 from tasks.base.run import Run
+from tasks.errors import InputError
 from tasks.machines.ssh.pool import close_unused_connections
 
 
@@ -50,7 +52,10 @@ def build_interruption_hooks(options_class: type[FlowOptions]) -> list[Any]:
             flow_run = client.read_flow_run(flow_run.id)  # the one that a worker passes may lack its work pool
         parameters = dict(flow_run.parameters)
         cluster_name = str(parameters.pop("cluster"))
-        options = options_class.from_parameters(parameters)
+        try:
+            options = read_form_options(options_class, parameters)
+        except InputError:  # the run has not started any work
+            return
         if not options.unfinished_work:
             return
         with _EndedRun(flow_run, flow.name) as run, closing(run):

@@ -1,6 +1,10 @@
 """Links to pages of Prefect's UI."""
 
 from urllib.parse import urlsplit, urlunsplit
+from uuid import UUID
+
+#: Key of the artifact with the overview page, and what links to it are called.
+OVERVIEW_PAGE_KEY, OVERVIEW_PAGE_TITLE = "clusters", "All clusters"
 
 
 def format_ui_link(ui_url: str, page: str) -> str:
@@ -17,3 +21,18 @@ def format_ui_link(ui_url: str, page: str) -> str:
     root = without_login.rstrip("/").removesuffix("/v2")
     is_cloud = (urlsplit(root).hostname or "").endswith(".prefect.cloud")
     return f"{root}/{page}" if is_cloud else f"{root}/v2/{page}"
+
+
+def format_relative_link(markdown: str, page: str) -> str:
+    """Return a link in Markdown that works on the page of an artifact, a run or a deployment."""
+    return f"[{markdown}](../../{page})"
+
+
+def format_artifact_page(artifact_id: UUID) -> str:
+    """Return the path of an artifact's page, below the root of the UI."""
+    return f"artifacts/artifact/{artifact_id}"
+
+
+def format_artifact_link(markdown: str, artifact_id: UUID) -> str:
+    """Like :func:`format_relative_link`, to an artifact."""
+    return format_relative_link(markdown, format_artifact_page(artifact_id))

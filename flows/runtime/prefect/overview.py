@@ -7,9 +7,8 @@ the same time can't overwrite what the other has observed.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
-from typing import get_args
 from uuid import UUID
 
 from prefect.client.orchestration import SyncPrefectClient
@@ -17,26 +16,28 @@ from prefect.client.schemas.actions import ArtifactCreate, ArtifactUpdate
 from prefect.client.schemas.filters import ArtifactCollectionFilter, ArtifactCollectionFilterKey
 from prefect.client.schemas.objects import ArtifactCollection
 from prefect.client.schemas.sorting import ArtifactCollectionSort
+from prefect.settings import get_current_settings
 from pydantic_core import from_json
 
+from flows.runtime.prefect.links import (
+    OVERVIEW_PAGE_KEY,
+    OVERVIEW_PAGE_TITLE,
+    format_artifact_link,
+    format_artifact_page,
+    format_ui_link,
+)
+from flows.runtime.prefect.overview_page import FORGOTTEN_AFTER, render_overview_page
+from flows.runtime.prefect.pauses import read_pause_ends
 from tasks.base.output.artifacts import artifact_key
-from tasks.base.output.markdown import escape_markdown, format_cell, join_table_cells
 from tasks.base.output.overview_line import LinePart, LineSubject
-from tasks.base.output.promises import PROMISE_LEGEND, Promise, combine_promises, format_promise_signs
 
-#: Key of the overview page, and prefix of the keys of its lines.
-OVERVIEW_PAGE_KEY, OVERVIEW_ROW_KEY_PREFIX = "clusters", "state-of"
-#: No more columns fit next to Prefect's own; ``etcd-flows status`` has the others.
-_COLUMNS = ("cluster", "state", "promises", "checked", "last backup", "last drill")
-#: Time after which a cluster that no run reports about disappears from the overview page.
-_FORGOTTEN = timedelta(days=7)
-#: Time after which a cluster has missed its hourly check, for example because its file is invalid.
-_UNCHECKED = timedelta(minutes=90)
+#: Prefix of the keys of the artifacts with its lines.
+OVERVIEW_ROW_KEY_PREFIX = "state-of"
 #: How old a long page may get for each of its lines, if no state has changed. Writing it reads all lines; this way,
 #: that costs the same each hour for any number of clusters.
-_REST = timedelta(seconds=0.05)
+_REST = timedelta(seconds=0.025)
 #: A page with at most this many lines of text is written after every run.
-_SHORT_PAGE_LINES = 100
+_SHORT_PAGE_LINES = 200
 
 
 def build_line_artifact(part: LinePart) -> ArtifactCreate:
@@ -63,6 +64,8 @@ def update_line(client: SyncPrefectClient, part: LinePart) -> None:
     stored_part = read_line_part(client, part.cluster, part.subject)
     if stored_part and stored_part.observed > part.observed:
         return
+    if part.subject == "backups":
+        part = part.model_copy(update={"snapshots_page": _find_artifact(client, format_snapshots_key(part.file_name))})
     replace_artifact(client, build_line_artifact(part))
     is_unchanged = stored_part and _get_diagnosis(stored_part) == _get_diagnosis(part)
     if not is_unchanged or _is_page_due(_read_latest(client, OVERVIEW_PAGE_KEY)):
@@ -70,13 +73,13 @@ def update_line(client: SyncPrefectClient, part: LinePart) -> None:
 
 
 def _get_diagnosis(part: LinePart) -> tuple[object, ...]:
-    return part.state, part.headline, part.attention, part.promises
+    return part.state, part.headline, part.attention, part.promises, part.snapshots_page
 
 
 def add_missing_lines(client: SyncPrefectClient, clusters: Iterable[str]) -> set[str]:
     """Give each of these clusters a line, if it has none; return the names of those that no run has checked yet."""
     now, parts = datetime.now(UTC), _read_parts(client)
-    subjects = {(part.cluster, part.subject) for part in parts if now - part.observed < _FORGOTTEN}
+    subjects = {(part.cluster, part.subject) for part in parts if now - part.observed < FORGOTTEN_AFTER}
     unchecked_clusters = {cluster for cluster in clusters if (cluster, "members") not in subjects}
     for cluster in unchecked_clusters:
         if (cluster, "backups") not in subjects:
@@ -96,8 +99,10 @@ def update_overview_page(client: SyncPrefectClient) -> UUID:
     """Write the overview page from the lines of all clusters; return its id, which stays the same."""
     parts = _read_parts(client)
     while True:
-        text = render_overview_page(parts, datetime.now(UTC))
-        page = ArtifactCreate(key=OVERVIEW_PAGE_KEY, type="markdown", data=text, description="All clusters (UTC)")
+        text = render_overview_page(parts, read_pause_ends(client), datetime.now(UTC))
+        page = ArtifactCreate(
+            key=OVERVIEW_PAGE_KEY, type="markdown", data=text, description=f"{OVERVIEW_PAGE_TITLE} (UTC)"
+        )
         page_id = replace_artifact(client, page)
         # Another run may have written a newer page between our read and our write.
         written_parts, parts = parts, _read_parts(client)
@@ -105,83 +110,34 @@ def update_overview_page(client: SyncPrefectClient) -> UUID:
             return page_id
 
 
+def find_overview_page(client: SyncPrefectClient) -> UUID | None:
+    """Return the id of the overview page; None if the server has none."""
+    return _find_artifact(client, OVERVIEW_PAGE_KEY)
+
+
+def find_overview_url(client: SyncPrefectClient) -> str:
+    """Return the URL of the overview page; empty if there is none, or no UI."""
+    return format_overview_url(find_overview_page(client))
+
+
+def format_overview_url(page_id: UUID | None) -> str:
+    """Return the URL of the overview page with this id; empty if there is none, or no UI."""
+    ui_url = get_current_settings().ui_url
+    return format_ui_link(ui_url, format_artifact_page(page_id)) if ui_url and page_id else ""
+
+
+def append_overview_link(markdown: str, page_id: UUID | None) -> str:
+    """Add a link to the overview page with this id, if there is one: Prefect's menu has no entry for artifacts."""
+    return f"{markdown.rstrip()}\n\n{format_artifact_link(OVERVIEW_PAGE_TITLE, page_id)}\n" if page_id else markdown
+
+
+def format_snapshots_key(file_name: str) -> str:
+    """Return the key of the artifact that lists a cluster's snapshots."""
+    return artifact_key("snapshots", file_name)
+
+
 def _list_problems(parts: Iterable[LinePart]) -> list[tuple[str, str, str]]:
     return [(part.cluster, part.headline, part.attention) for part in parts if part.headline or part.attention]
-
-
-def render_overview_page(parts: Iterable[LinePart], now: datetime) -> str:
-    """Return the page in Markdown: one row per cluster, those with a problem first; then what to do."""
-    parts_by_cluster: dict[str, dict[str, LinePart]] = {}
-    for part in parts:
-        if now - part.observed < _FORGOTTEN:
-            parts_by_cluster.setdefault(part.cluster, {})[part.subject] = part
-    if not parts_by_cluster:
-        return "No cluster has been checked yet. Each run of a deployment with `check-cluster` in its name adds a line."
-    problem_clusters = sorted(name for name, line in parts_by_cluster.items() if _needs_attention(line, now))
-    other_clusters = sorted(parts_by_cluster.keys() - {*problem_clusters})
-    rows = [_build_row(cluster, parts_by_cluster[cluster], now) for cluster in (*problem_clusters, *other_clusters)]
-    sections = [join_table_cells(_COLUMNS, rows), PROMISE_LEGEND]
-    for cluster in problem_clusters:
-        members_first = sorted(parts_by_cluster[cluster].values(), key=lambda part: part.subject != "members")
-        if advice := [part.attention for part in members_first if part.attention]:
-            sections += [f"#### {escape_markdown(cluster)}", *advice]
-    if not problem_clusters:
-        sections.append("No cluster needs attention.")
-    return "\n\n".join(sections)
-
-
-def _needs_attention(parts: Mapping[str, LinePart], now: datetime) -> bool:
-    if not all(promise.holds for promise in _list_promises(parts, now)):
-        return True
-    return any(part.headline or part.attention for part in parts.values())
-
-
-def _list_promises(parts: Mapping[str, LinePart], now: datetime) -> tuple[Promise, ...]:
-    """The five promises of a cluster's line. Evidence that is too old no longer counts."""
-    judgements = [
-        Promise(name, "unknown" if _is_outdated(part, now) else state, "")
-        for part in parts.values()
-        for name, state in part.promises
-    ]
-    if sum(bool(part.promises) for part in parts.values()) < len(get_args(LineSubject)):
-        judgements.append(Promise("can be restored", "unknown", ""))  # that needs both the hosts and the stores
-    return combine_promises(judgements)
-
-
-def _is_outdated(part: LinePart, now: datetime) -> bool:
-    return now - part.observed > _UNCHECKED
-
-
-def _build_row(cluster_name: str, parts: Mapping[str, LinePart], now: datetime) -> list[str]:
-    """The cells of a cluster's line in Markdown."""
-    members, promises = parts.get("members"), _list_promises(parts, now)
-    cells = {"cluster": cluster_name, "promises": format_promise_signs(promises)}
-    for part in parts.values():
-        cells |= part.cells
-    if members:
-        cells["checked"] = f"{members.observed:%b %d %R}"
-    if members and _is_outdated(members, now):
-        cells["checked"] += ", OVERDUE"
-    row = {heading: format_cell(cell) for heading, cell in cells.items()}
-    row["state"] = _format_state(members, parts.get("backups"), promises) if members else "not checked yet"
-    return [row.get(heading, "-") for heading in _COLUMNS]
-
-
-def _format_state(members: LinePart, backups: LinePart | None, promises: Iterable[Promise]) -> str:
-    """The state, as a link to the run that has observed it, and the headline of its diagnosis."""
-    are_only_backups_degraded = backups and backups.state == "backups degraded" and members.state == "healthy"
-    decisive = backups if backups and are_only_backups_degraded else members
-    health = decisive.state
-    if health == "healthy" and not all(promise.holds for promise in promises):
-        health = "unknown"
-    state = escape_markdown(health)
-    if decisive.run:  # relative, so that it stays in the same UI, also behind a proxy
-        state = f"[{state}](../../runs/flow-run/{decisive.run})"
-    if members.headline:
-        return f"{state}: {escape_markdown(members.headline)}"
-    if health == "healthy" and (members.attention or (backups and backups.attention)):
-        return f"{state}, but see below"
-    return state
 
 
 def _read_parts(client: SyncPrefectClient) -> list[LinePart]:
@@ -202,6 +158,11 @@ def _parse_part(artifact: ArtifactCollection) -> LinePart | None:
         return LinePart.model_validate(row)
     except (ValueError, TypeError):
         return None
+
+
+def _find_artifact(client: SyncPrefectClient, key: str) -> UUID | None:
+    artifact = _read_latest(client, key)
+    return artifact.latest_id if artifact else None
 
 
 def _read_latest(client: SyncPrefectClient, key: str | None) -> ArtifactCollection | None:

@@ -15,10 +15,7 @@ from uuid import UUID
 import httpx
 from prefect.client.orchestration import SyncPrefectClient, get_client
 from prefect.client.schemas.actions import ArtifactCreate, ArtifactUpdate
-from prefect.client.schemas.filters import (
-    FlowRunFilter,
-    FlowRunFilterId,
-)
+from prefect.client.schemas.filters import FlowRunFilter, FlowRunFilterId
 from prefect.client.schemas.sorting import TaskRunSort
 from prefect.context import FlowRunContext
 from prefect.events import emit_event
@@ -29,12 +26,19 @@ from prefect.settings import get_current_settings
 from flows.declarations.options import SHARED_DEPLOYMENT_TAG
 from flows.runtime.prefect.advice import DeployedCluster
 from flows.runtime.prefect.graph import TaskGraph
-from flows.runtime.prefect.links import format_ui_link
+from flows.runtime.prefect.links import OVERVIEW_PAGE_TITLE, format_ui_link
 from flows.runtime.prefect.logs import STEP_LOGGER_NAME, write_run_log
-from flows.runtime.prefect.overview import update_line
+from flows.runtime.prefect.overview import (
+    append_overview_link,
+    find_overview_page,
+    format_overview_url,
+    read_line_part,
+    update_line,
+)
+from flows.runtime.prefect.recorders import is_unattended
 from flows.runtime.prefect.snapshot_list import update_snapshots
 from tasks.base.messages import Wording
-from tasks.base.output.overview_line import LinePart
+from tasks.base.output.overview_line import LinePart, LineSubject
 from tasks.base.output.plain import format_plain
 from tasks.base.output.progress import (
     PHASE_END_KINDS,
@@ -50,6 +54,8 @@ from tasks.base.run import Pending, Run, TaskCall, current_run
 
 T = TypeVar("T")
 
+#: Label of a run with the name of the user who has started it; docs/units/nginx-prefect.conf sets it.
+VERIFIED_USER_LABEL = "etcd-flows.user"
 _LEVELS = {"warning": logging.WARNING, "failed": logging.ERROR, "start": logging.DEBUG}
 
 
@@ -69,10 +75,21 @@ class PrefectRun(Run):
         self._deployed_cluster = deployed_cluster
         # prefect.runtime.deployment would be wrong: in a subflow, that is the deployment of the caller.
         context = FlowRunContext.get()
-        self.deployed = bool(context and context.flow_run and context.flow_run.deployment_id)
+        if context and context.flow_run and context.flow_run.deployment_id:
+            self.deployed, self.is_attended = True, not is_unattended(context.flow_run)
+            self.verified_user = str(context.flow_run.labels.get(VERIFIED_USER_LABEL, ""))
         self.attempt = flow_run.run_count or 1
         self._outbox = ArtifactOutbox()
         self._graph = TaskGraph()
+
+    @property
+    def overview_url(self) -> str:
+        """The URL of the overview page; empty unless the API has named one after :meth:`request_overview_page`."""
+        return format_overview_url(self._outbox.overview_page)
+
+    def request_overview_page(self) -> None:
+        """Ask for the overview page, so that the run's results can link to it. Returns immediately."""
+        self._outbox.request_overview_page()
 
     def tag_with_cluster(self, cluster_name: str) -> None:
         """Tag a run of a shared deployment with its cluster, as the runs of a cluster's own deployments are."""
@@ -107,6 +124,15 @@ class PrefectRun(Run):
     def publish_line(self, part: LinePart) -> None:
         """Replace a part of a cluster's line on the overview page."""
         self._outbox.add_request(f"{part.cluster}: {part.subject}", lambda client: update_line(client, part))
+
+    def read_line(self, cluster_name: str, subject: LineSubject) -> LinePart | None:
+        """Ask the API."""
+        with (
+            suppress(httpx.HTTPError),
+            get_client(sync_client=True, httpx_settings={"timeout": API_TIMEOUT_SECONDS}) as client,
+        ):
+            return read_line_part(client, cluster_name, subject)
+        return None
 
     def format_message(self, message: Wording) -> str:
         """Show commands as deployments and options as parameters, if the run's cluster has deployments."""
@@ -148,7 +174,14 @@ def use_prefect_run(deployed_cluster: DeployedCluster | None = None) -> Iterator
     """Make Prefect's current flow run the one that executes tasks and gets reports, and write progress to its log."""
     with PrefectRun(deployed_cluster) as run, subscribe_to_progress(throttle_progress(write_progress_to_run_log)):
         run.tag_with_cluster(str((flow_run.parameters or {}).get("cluster")))
+        run.request_overview_page()
         yield
+
+
+def describe_overview_page() -> str:
+    """Return a line for the current run's log with the URL of the overview page; empty if that is unknown."""
+    run = current_run()
+    return f"{OVERVIEW_PAGE_TITLE}: {run.overview_url}" if isinstance(run, PrefectRun) and run.overview_url else ""
 
 
 def write_progress_to_run_log(event: ProgressEvent) -> None:
@@ -187,9 +220,18 @@ class ArtifactOutbox:
         self._waiting: dict[str, Callable[[SyncPrefectClient], object]] = {}
         self._progress: dict[str, UUID] = {}
         self._closed = False
+        self.overview_page: UUID | None = None
         # Prefect's settings, such as the API's URL, are in the context.
         run = contextvars.copy_context().run
         threading.Thread(target=run, args=(self._send_all,), daemon=True, name="outbox").start()
+
+    def request_overview_page(self) -> None:
+        """Set ``overview_page``, to which all later artifacts link; returns immediately."""
+
+        def request(client: SyncPrefectClient) -> None:
+            self.overview_page = find_overview_page(client)
+
+        self.add_request("link to the overview", request)
 
     def put_artifact(self, key: str, data: str | float, description: str) -> None:
         """Send an artifact; returns immediately."""
@@ -247,6 +289,8 @@ class ArtifactOutbox:
             update = ArtifactUpdate(data=artifact.data, description=artifact.description)
             client.update_artifact(self._progress[key], update)
             return
+        if isinstance(artifact.data, str):
+            artifact = artifact.model_copy(update={"data": append_overview_link(artifact.data, self.overview_page)})
         made = client.create_artifact(artifact)
         if artifact.type == "progress":
             self._progress[key] = made.id

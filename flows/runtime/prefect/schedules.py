@@ -1,11 +1,7 @@
-"""Whether a run that a schedule has started should still do its work, and whether a run has started in time.
-
-``etcd-flows pause`` stores the end of a pause in a Prefect variable, so that nobody has to switch schedules on again.
-"""
+"""Whether a run that a schedule has started should still do its work, and whether a run has started in time."""
 
 from __future__ import annotations
 
-import re
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -22,6 +18,8 @@ from prefect.runtime import flow_run
 
 from flows.declarations import FLOWS
 from flows.runtime.load import load_cluster_parameter
+from flows.runtime.prefect.overview import update_overview_page
+from flows.runtime.prefect.pauses import describe_pause, label_upcoming_runs, read_pause_end
 from flows.runtime.prefect.recorders import is_unattended, successor_skip_reason
 from tasks.base.output.events import publish_event
 from tasks.base.output.units import format_duration
@@ -30,18 +28,6 @@ from tasks.base.output.units import format_duration
 SKIPPED_STATE = "Skipped"
 #: A run that waited longer than this for a worker may no longer be wanted.
 MAX_START_DELAY = timedelta(hours=1)
-
-
-def pause_variable_name(cluster_name: str) -> str:
-    """Name of the variable with the end of the pause; Prefect allows lower-case letters, digits and ``_``."""
-    return f"etcd_flows_paused_{re.sub('[^a-z0-9]', '_', cluster_name.lower())}"
-
-
-def read_pause_end(client: SyncPrefectClient, cluster_name: str) -> datetime | None:
-    """The end of the pause of a cluster's scheduled runs; None if they are not paused."""
-    variable = client.read_variable_by_name(pause_variable_name(cluster_name))
-    until = datetime.fromisoformat(str(variable.value)) if variable else None
-    return until if until and until > datetime.now(UTC) else None
 
 
 def format_late_start(due: datetime, started: datetime) -> str:
@@ -77,7 +63,9 @@ def scheduled_run_skip_reason() -> str:
         until = None if info.always_running else read_pause_end(client, name)
         if until:
             publish_event("schedule.paused", name, {"until": until.isoformat()})
-            return f"skipped: {name} is paused until {until:%Y-%m-%d %H:%M} UTC"
+            label_upcoming_runs(client, str(run.parameters["cluster"]), until)
+            update_overview_page(client)  # the last check gets older
+            return f"skipped: {name} is {describe_pause(until)}"
         if _is_outdated(client, run):
             return "skipped: a newer run of the same schedule is already due"
     if info.skip_if_late and (late := describe_run_lateness()):

@@ -11,8 +11,13 @@ from prefect.client.schemas.actions import ArtifactCreate, DeploymentUpdate
 from prefect.client.schemas.filters import DeploymentFilter, DeploymentFilterTags
 
 from flows.declarations.options import DEPLOYMENT_TAG
-from flows.runtime.prefect.overview import read_line_part, replace_artifact
-from tasks.base.output.artifacts import artifact_key
+from flows.runtime.prefect.overview import (
+    append_overview_link,
+    find_overview_page,
+    format_snapshots_key,
+    read_line_part,
+    replace_artifact,
+)
 from tasks.base.output.snapshot_list import SnapshotList
 
 #: Maximum number of snapshots that a form offers.
@@ -26,8 +31,9 @@ def update_snapshots(client: SyncPrefectClient, snapshots: SnapshotList) -> None
     stored_part = read_line_part(client, snapshots.cluster, "backups")
     if stored_part and stored_part.observed > snapshots.observed:
         return
-    key, description = artifact_key("snapshots", snapshots.file_name), f"Snapshots of {snapshots.cluster}"
-    replace_artifact(client, ArtifactCreate(key=key, type="markdown", data=snapshots.page, description=description))
+    key, description = format_snapshots_key(snapshots.file_name), f"Snapshots of {snapshots.cluster}"
+    page = append_overview_link(snapshots.page, find_overview_page(client))
+    replace_artifact(client, ArtifactCreate(key=key, type="markdown", data=page, description=description))
 
     labels = dict(islice(snapshots.labels.items(), _MAX_FORM_CHOICES))
     cluster_filter = DeploymentFilter(tags=DeploymentFilterTags(all_=[DEPLOYMENT_TAG, snapshots.file_name]))

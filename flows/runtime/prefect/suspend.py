@@ -4,8 +4,8 @@ A suspended run needs no process, lock or connection: the worker, Prefect's serv
 waits.
 
 Prefect's own ``suspend_flow_run`` is not used: it saves the form after the state, so that a waiting run may have none,
-and its state does not say what the run waits for. Prefect's open-source server has no users: names and reasons are
-recorded as typed.
+and its state does not say what the run waits for. Prefect's open-source server has no users: names are recorded as
+typed, unless the documented proxy replaces them.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from prefect.runtime import flow_run
 from prefect.states import Paused
 from pydantic import Field, create_model
 
-from flows.runtime.approval_model import Approval, ApprovalNeeded, ApprovalRequest
-from flows.runtime.prefect.run import API_RETRY_SECONDS
+from flows.runtime.approval_model import Approval, ApprovalNeeded
+from flows.runtime.prefect.run import API_RETRY_SECONDS, describe_overview_page
 from flows.runtime.prefect.schedules import format_late_start
 from tasks.base.output.artifacts import artifact_key, format_artifact
 from tasks.base.output.blocks import Notes, Text
@@ -41,6 +41,8 @@ from tasks.machines.plans.render import render_plan_cost
 
 #: Name of the state of a run that waits for approval, and of Prefect's event about it.
 AWAITING_APPROVAL_STATE = "AwaitingApproval"
+#: Tag of a run from the time that it waits until it runs again. If it is cancelled with this tag, it was rejected.
+NOT_APPROVED_TAG = "not-approved"
 
 
 class ApprovalForm(RunInput):
@@ -49,7 +51,7 @@ class ApprovalForm(RunInput):
     # Without descriptions, so that both required fields are visible below the plan's summary in a window of 900 pixels.
     cluster: str = Field(title="To approve, type the cluster's name")
     reason: str = Field(min_length=1, title="Reason")
-    requested_by: str = Field(default="", title="Who you are")
+    requested_by: str = Field(default="", title="Who you are")  # the approver; scripts know it by this name
 
 
 def suspend_until_approved(needed: ApprovalNeeded) -> NoReturn:
@@ -59,7 +61,10 @@ def suspend_until_approved(needed: ApprovalNeeded) -> NoReturn:
         Pause: Ends the run's process.
     """
     deadline = datetime.now(UTC) + timedelta(seconds=needed.asked.timeout_seconds)
-    emit("info", _describe_how_to_approve(deadline, current_run().url))
+    emit(
+        "info",
+        "\n".join(filter(None, (_describe_how_to_approve(deadline, current_run().url), describe_overview_page()))),
+    )
     for _ in poll_for(NO_TIMEOUT, interval=API_RETRY_SECONDS):
         try:
             with get_client(sync_client=True) as client:
@@ -74,14 +79,16 @@ def suspend_until_approved(needed: ApprovalNeeded) -> NoReturn:
 def _suspended(client: SyncPrefectClient, needed: ApprovalNeeded, deadline: datetime) -> State[Any] | None:
     """The state of the suspended run; None if it is being cancelled, which ends this process."""
     run = UUID(str(flow_run.id))
-    now = client.read_flow_run(run).state
+    stored_run = client.read_flow_run(run)
+    now = stored_run.state
     if now is None or now.is_cancelling():
         return None
     if now.name == AWAITING_APPROVAL_STATE or now.is_cancelled():
         return now  # if it is suspended, only the response to an earlier attempt was lost
     keys = keyset_from_base_key(f"approval-{uuid.uuid4().hex}")
-    form = _form(needed.asked, format_approval_dialog(needed.plan, needed.why_again))
+    form = _build_form(needed)
     form.save(keys)
+    client.update_flow_run(run, tags={*stored_run.tags, NOT_APPROVED_TAG})
     state: State[Any] = Paused(
         name=AWAITING_APPROVAL_STATE,
         message=format_approval_message(needed.plan, deadline, current_run().url),
@@ -102,7 +109,10 @@ def read_last_approval(expired: str) -> tuple[Approval | None, str, str, str]:
     approved again. One whose worker was lost before the attempt started does not.
     """
     with get_client(sync_client=True) as client:
-        states = client.read_flow_run_states(UUID(str(flow_run.id)))
+        run = client.read_flow_run(UUID(str(flow_run.id)))
+        if NOT_APPROVED_TAG in run.tags:
+            client.update_flow_run(run.id, tags={*run.tags} - {NOT_APPROVED_TAG})
+        states = client.read_flow_run_states(run.id)
     states.sort(key=lambda state: state.timestamp)
     ends = [state for state in states if state.is_final() and not state.is_crashed()]
     attempts = [
@@ -117,26 +127,28 @@ def read_last_approval(expired: str) -> tuple[Approval | None, str, str, str]:
     answer: Any = read_flow_run_input((details.run_input_keyset or {})["response"])
     digest, _, snapshot = (details.pause_key or "").partition("\n")
     form = ApprovalForm(**answer) if answer else None
-    answer = Approval(form.cluster, form.reason, form.requested_by) if form else None
+    answer = Approval(form.cluster, form.reason.strip(), form.requested_by.strip()) if form else None
     return answer, digest, snapshot, ""
 
 
-def _form(request: ApprovalRequest, description: str) -> type[ApprovalForm]:
+def _build_form(needed: ApprovalNeeded) -> type[ApprovalForm]:
     """The form, filled in with what is known. Prefect's own function for that loses the titles of the fields."""
-    fields = ApprovalForm.model_fields
-    defaults: dict[str, Any] = {}
+    fields, request = ApprovalForm.model_fields, needed.asked
+    # The server then refuses another name, and the dialog stays open with all that was typed.
+    name_pattern = rf"^\s*{needed.plan.cluster.replace('.', '[.]')}\s*$"
+    changes: dict[str, Any] = {"cluster": (str, Field(pattern=name_pattern, title=fields["cluster"].title))}
     if request.reason:
-        defaults["reason"] = (str, Field(default=request.reason, min_length=1, title=fields["reason"].title))
-    if request.requested_by:
-        defaults["requested_by"] = (str, Field(default=request.requested_by, title=fields["requested_by"].title))
-    return create_model("Approval", __base__=ApprovalForm, **defaults).with_initial_data(description=description)
+        changes["reason"] = (str, Field(default=request.reason, min_length=1, title=fields["reason"].title))
+    description = format_approval_dialog(needed.plan, needed.why_again, request.requested_by)
+    return create_model("Approval", __base__=ApprovalForm, **changes).with_initial_data(description=description)
 
 
-def format_approval_dialog(plan: Plan, why_again: str) -> str:
+def format_approval_dialog(plan: Plan, why_again: str, requested_by: str = "") -> str:
     """Return the Markdown above the fields of the form: the plan's summary, and its notes, which a click unfolds.
 
     Args:
         why_again: Why an earlier approval is not valid; empty if there was none.
+        requested_by: Who has started the run; empty if that is unknown.
     """
     parts = []
     if why_again:
@@ -150,6 +162,8 @@ def format_approval_dialog(plan: Plan, why_again: str) -> str:
     facts = [to_single_line(note) for note in plan.all_notes if note not in plan.notes]
     details = format_artifact([Notes(notes), Text(f"Details; every step is in the artifact {artifact}:"), Notes(facts)])
     parts.append(f"<details><summary><b>{title}</b></summary>\n\n{details}\n</details>\n")
+    requester = f"Requested by {escape_markdown(to_single_line(requested_by))}. " if requested_by else ""
+    parts.append(f"{requester}To reject the plan, close this dialog, and select Cancel in the same menu.\n")
     return "\n".join(parts)
 
 
@@ -167,6 +181,6 @@ def format_approval_message(plan: Plan, deadline: datetime, run_url: str) -> str
 def _describe_how_to_approve(deadline: datetime, run_url: str) -> str:
     page = run_url or "the page of this run"
     return (
-        f"Waiting for approval until {deadline:%Y-%m-%d %H:%M} UTC; to reject the plan, cancel the run. "
-        f"To approve it, select Resume in the menu at the top right of {page}"
+        f"Waiting for approval until {deadline:%Y-%m-%d %H:%M} UTC. Nothing was changed, and without approval nothing "
+        f"will be. Select Resume to approve the plan, or Cancel to reject it, in the menu at the top right of {page}"
     )

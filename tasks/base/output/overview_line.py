@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import datetime
 from typing import Literal
+from uuid import UUID
 
 from pydantic import BaseModel
 
@@ -32,3 +33,7 @@ class LinePart(BaseModel, frozen=True, defer_build=True):
     """The headline of the diagnosis, unless the cluster is healthy."""
     promises: tuple[tuple[PromiseName, PromiseState], ...] = ()
     """How the run has judged them; both parts have a say in "can be restored"."""
+    file_name: str = ""
+    """Name of the cluster's file without the suffix, which is the tag of its runs and deployments."""
+    snapshots_page: UUID | None = None
+    """The artifact that lists the cluster's snapshots."""

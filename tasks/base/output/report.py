@@ -54,6 +54,11 @@ class Report(ReportPart):
         return 0
 
     @property
+    def is_degraded(self) -> bool:
+        """Whether it shows a problem that is no reason for an exit code, but for a run that is not green."""
+        return False
+
+    @property
     def artifact_name(self) -> str:
         """Key of a flow's artifact, after the cluster's name; empty for the name of the flow."""
         return ""

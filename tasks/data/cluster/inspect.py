@@ -10,7 +10,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message
 from tasks.base.output.progress import emit, report_phase
 from tasks.base.polling import poll_for
-from tasks.base.run import task
+from tasks.base.run import current_run, task
 from tasks.data.cluster.facts import gather_facts
 from tasks.data.cluster.faults import find_drift
 from tasks.data.cluster.fencing import find_responding_urls
@@ -58,6 +58,7 @@ def inspect_cluster(cluster: Cluster, lost_hosts: Collection[str] = ()) -> Clust
             state = refresh_state(state, facts)
         if not _is_electing(state):
             break
+    current_run().saw_all_members_serve = len(state.serving_members) >= len(cluster.hosts)
     return state
 
 

@@ -17,7 +17,6 @@ checked and stored may be hours old.
 from __future__ import annotations
 
 import contextlib
-import getpass
 import itertools
 import json
 import os
@@ -34,6 +33,7 @@ from datetime import UTC, datetime
 from pydantic_core import from_json
 
 from tasks.base.config.cluster import Host
+from tasks.base.local.user import find_local_user
 from tasks.base.messages import Command, Message
 from tasks.base.polling import poll_for
 from tasks.base.run import announce_retry, call_with_retries
@@ -101,12 +101,8 @@ UNKNOWN_LOCK_OWNER = LockOwner("unknown", "unknown", "unknown", "unknown", "unkn
 
 def new_lock_owner(run: str, flow: str, cluster_name: str, url: str = "") -> LockOwner:
     """The current process as the owner of a lock."""
-    try:
-        user = os.environ.get("SUDO_USER") or getpass.getuser()
-    except (KeyError, OSError):
-        user = str(os.getuid())
     since = datetime.now(UTC).isoformat(timespec="seconds")
-    user, machine, url = map(to_printable_text, (user, platform.node(), url))
+    user, machine, url = map(to_printable_text, (find_local_user(), platform.node(), url))
     return LockOwner(run, flow, cluster_name, user, machine, os.getpid(), since, url)
 
 

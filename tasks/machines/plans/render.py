@@ -42,7 +42,8 @@ def render_plan_page(plan: Plan, place: str = "host") -> Iterator[Block]:
 def render_plan_opening(plan: Plan, place: str = "host") -> Iterator[Block]:
     """Yield the headline and the notes: what a run shows before its phases. For ``place``, see :func:`render_plan`."""
     if plan.empty:
-        yield Headline(f"{plan.cluster}: nothing to do.")
+        reason = ": the hosts match the cluster file" if plan.flow == "bootstrap-cluster" else ""
+        yield Headline(f"{plan.cluster}: nothing to do{reason}.")
         yield Notes(plan.notes, label="note")
         return
     if plan.summary:

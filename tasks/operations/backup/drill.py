@@ -24,7 +24,7 @@ from tasks.base.output.blocks import Notes, Table
 from tasks.base.output.events import publish_error, publish_event, publish_fault
 from tasks.base.output.progress import emit, report_phase
 from tasks.base.output.units import format_duration, format_size, format_time
-from tasks.base.run import task
+from tasks.base.run import is_mistake_in_form, task
 from tasks.data.copies.latest import find_snapshot
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry, SnapshotRepository
 from tasks.data.snapshots.download.fetch import download_snapshot
@@ -224,7 +224,10 @@ def choose_drill_state(repository: SnapshotRepository, selector: str) -> Catalog
         selector = _random_selector(repository.catalogs)
     entry = find_snapshot(repository.catalogs, selector)
     name = f"{entry.id}, the state at {entry.recovery_target}," if entry.recovery_target else entry.id
-    emit("info", f"restoring {name} from {entry.store} ({format_size(entry.manifest.db_bytes)})")
+    emit(
+        "info",
+        f"restoring {name} from {entry.store} (database {format_size(entry.manifest.db_bytes)}) in a scratch directory",
+    )
     return entry
 
 
@@ -296,7 +299,7 @@ def build_drills_table(records: Iterable[DrillRecord], title: str = "") -> Table
         )
         for record in records
     ]
-    return Table.of(("when (UTC)", "snapshot", "size", "took", "result"), rows, title=title)
+    return Table.of(("when (UTC)", "snapshot", "database", "took", "result"), rows, title=title)
 
 
 #: Maximum rows in the artifact with the history of drills.
@@ -309,8 +312,9 @@ def publish_drill_errors(cluster: Cluster) -> Iterator[None]:
     try:
         yield
     except EtcdFlowsError as error:
-        publish_error("drill.failed", cluster, error)
-        publish_metrics(cluster, run_result_metrics("drill", datetime.now(UTC), None))
+        if not is_mistake_in_form(error):
+            publish_error("drill.failed", cluster, error)
+            publish_metrics(cluster, run_result_metrics("drill", datetime.now(UTC), None))
         raise
 
 

@@ -15,7 +15,7 @@ from tasks.base.messages import Command, Message, Wording, join_messages
 from tasks.base.output.events import publish_error, publish_event, publish_fault
 from tasks.base.output.progress import report_phase
 from tasks.base.polling import poll_for
-from tasks.base.run import task
+from tasks.base.run import current_run, is_mistake_in_form, task
 from tasks.data.cluster.facts import read_current_timeline
 from tasks.data.cluster.locking import capture_lock
 from tasks.data.cluster.needs import check_any_store_writable, check_snapshot_keys
@@ -90,7 +90,7 @@ class BackupPublisher:
         cluster = self._cluster
         if isinstance(error, LockHeld):
             publish_event("snapshot.skipped", cluster.name, {"why": error.message})
-        elif isinstance(error, EtcdFlowsError) and not self._plan_only:
+        elif isinstance(error, EtcdFlowsError) and not self._plan_only and not is_mistake_in_form(error):
             store_names = sorted(store.name for store in cluster.snapshots.stores)
             publish_error("snapshot.failed", cluster, error, {"failed": store_names})
             publish_metrics(cluster, run_result_metrics("backup", datetime.now(UTC), None))
@@ -141,4 +141,6 @@ def rank_members(cluster: Cluster) -> ReachableMembers:
         members = find_reachable_members(cluster)
         if not find_members_with_other_writes(members.statuses):
             break
+    has_all = not members.member_errors and all(status.has_leader for status in members.statuses)
+    current_run().saw_all_members_serve = has_all
     return members

@@ -15,7 +15,7 @@ from tasks.base.messages import Command, Message, Wording, join_messages
 from tasks.base.output.events import publish_error, publish_event, publish_fault
 from tasks.base.output.progress import emit, report_phase
 from tasks.base.output.units import format_size, plural
-from tasks.base.run import task
+from tasks.base.run import is_mistake_in_form, task
 from tasks.data.copies.latest import find_snapshot
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry, SnapshotRepository, read_repository
 from tasks.data.snapshots.format.age_keys import DecryptionKeys
@@ -259,7 +259,7 @@ def publish_verification_errors(cluster: Cluster, *, plan_only: bool) -> Iterato
     except LockHeld:
         raise
     except EtcdFlowsError as error:
-        if not plan_only:
+        if not plan_only and not is_mistake_in_form(error):
             publish_error("verification.failed", cluster, error)
         raise
 

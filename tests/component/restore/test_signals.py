@@ -87,5 +87,5 @@ def test_a_cancelled_change_ends_with_the_deployment_that_finishes_it(deployed: 
     message = deployed.wait_for_state(run, "CANCELLED")
     print(message)
     assert MAINTENANCE_STAKE in message
-    assert message.endswith("maintain-cluster with cluster=demo, every=true")
+    assert message.endswith("maintain-cluster with Cluster: demo, Every: on")
     deployed.wait_for_state(deployed.create_run("maintain-cluster", every=True), "COMPLETED", 400)

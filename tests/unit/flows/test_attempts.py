@@ -64,6 +64,8 @@ def start_run(monkeypatch: pytest.MonkeyPatch, recording_run: RecordingRun) -> S
         client.read_variable_by_name.side_effect = variables.get
         newer_runs = [] if newer is None else [Mock(parameters=run.parameters | newer)]
         client.read_flow_runs.side_effect = lambda flow_run_filter, offset: [run, *newer_runs][offset:]
+        for name in ("label_upcoming_runs", "update_overview_page"):  # the test in a browser covers these
+            monkeypatch.setattr(schedules, name, Mock())
         for module in (suspend, schedules):
             monkeypatch.setattr(module, "get_client", api)
 

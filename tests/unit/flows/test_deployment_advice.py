@@ -32,14 +32,14 @@ PROD = DeployedCluster("prod-a", "etcd-flows")
     ("flow", "words", "parameters"),
     [
         ("snapshot-backup", (), ""),
-        ("replace-member", ("etcd-02", "--confirm", "prod-a"), ", member=etcd-02, confirm=prod-a"),
-        ("disaster-restore", ("--dead", "a", "--dead", "b", "--plan"), ', dead=["a", "b"], plan_only=true'),
-        ("disaster-restore", ("--snapshot", "at revision 7"), ', snapshot="at revision 7"'),
+        ("replace-member", ("etcd-02", "--confirm", "prod-a"), ", Member: etcd-02, Confirm: prod-a"),
+        ("disaster-restore", ("--dead", "a", "--dead", "b", "--plan"), ", Dead: a and b, Plan only: on"),
+        ("disaster-restore", ("--snapshot", "at revision 7"), ', Snapshot: "at revision 7"'),
     ],
 )
 def test_a_flow_becomes_its_deployment_with_parameters(flow: str, words: tuple[str, ...], parameters: str) -> None:
     prod = load_cluster_text(MINIMAL)
-    advice = f"deployment {deployment_name(flow, 'prod-a')} with cluster=prod-a{parameters}"
+    advice = f"deployment {deployment_name(flow, 'prod-a')} with Cluster: prod-a{parameters}"
     assert (
         PROD.format_message(Message("run: ", Command(flow, *words, cluster=prod), "; then wait"))
         == f"run: {advice}; then wait"
@@ -48,8 +48,8 @@ def test_a_flow_becomes_its_deployment_with_parameters(flow: str, words: tuple[s
 
 def test_a_command_that_is_no_flow_names_the_cluster_instead_of_a_path() -> None:
     assert (
-        PROD.format_message(Command("snapshots list", cluster=load_cluster_text(MINIMAL)))
-        == "etcd-flows snapshots list prod-a"
+        PROD.format_message(Command("restores list", cluster=load_cluster_text(MINIMAL)))
+        == "etcd-flows restores list prod-a"
     )
 
 
@@ -62,14 +62,14 @@ def test_a_command_for_another_cluster_is_unchanged(other: str) -> None:
 @pytest.mark.parametrize(
     ("flow", "words", "parameters"),
     [
-        ("disaster-restore", ("--again",), "again=true"),
-        ("disaster-restore", ("--plan",), "plan_only=true"),
-        ("disaster-restore", ("--dead", "a", "--dead", "b"), 'dead=["a", "b"]'),
-        ("disaster-restore", ("--from-data-dir",), "parameter from_data_dir"),
-        ("restore-keys", ("--from", "at revision 7"), 'snapshot="at revision 7"'),
-        ("verify-snapshots", ("--snapshot", "latest"), 'snapshots=["latest"]'),
-        ("restore-drill", ("--snapshot", "latest"), "snapshot=latest"),
-        ("check-cluster", ("--file", "PATH"), "file=PATH"),
+        ("disaster-restore", ("--again",), '"Again"'),
+        ("disaster-restore", ("--plan",), '"Plan only"'),
+        ("disaster-restore", ("--dead", "a", "--dead", "b"), "Dead: a and b"),
+        ("disaster-restore", ("--from-data-dir",), '"From data dir"'),
+        ("restore-keys", ("--from", "at revision 7"), 'Snapshot: "at revision 7"'),
+        ("verify-snapshots", ("--snapshot", "latest"), "Snapshots: latest"),
+        ("restore-drill", ("--snapshot", "latest"), "Snapshot: latest"),
+        ("check-cluster", ("--file", "PATH"), "File: PATH"),
     ],
 )
 def test_options_become_parameters_of_the_running_flow(flow: str, words: tuple[str, ...], parameters: str) -> None:
@@ -82,7 +82,7 @@ def test_options_become_parameters_of_the_running_flow(flow: str, words: tuple[s
 def test_a_command_that_stays_a_command_keeps_its_flags() -> None:
     command = Command("snapshots undelete", "--plan", cluster="prod-a")
     advice = PROD.format_message(Message("run ", command, ", or add ", Options("--plan")))
-    assert advice == f"run {command}, or add plan_only=true"
+    assert advice == f'run {command}, or add "Plan only"'
 
 
 #: Texts with such flags that belong to a command which is typed in a shell.
@@ -119,7 +119,7 @@ def test_the_approval_form_names_parameters_and_shows_keys_as_text(monkeypatch: 
     with RecordingRun() as run:
         monkeypatch.setattr(run, "format_message", PROD.format_message)
         form = format_approval_dialog(make_plan("disaster-restore", "prod-a", (), (note,)), "")
-    item = "<li>1 key below /[approve](//example.org)&lt;img src=x&gt; | # safe/; add leases=drop</li>"
+    item = "<li>1 key below /[approve](//example.org)&lt;img src=x&gt; | # safe/; add Leases: drop</li>"
     assert item in MarkdownIt().render(form)
 
 
@@ -130,7 +130,7 @@ def test_artifacts_and_events_name_deployments(monkeypatch: pytest.MonkeyPatch) 
         monkeypatch.setattr(run, "format_message", PROD.format_message)
         publish_blocks("report", "prod-a", blocks, "")
         publish_event("cluster.unhealthy", "prod-a", {"advice": remedy, "errors": [remedy]})
-    advice = f"run: deployment {deployment_name('snapshot-backup', 'prod-a')} with cluster=prod-a"
+    advice = f"run: deployment {deployment_name('snapshot-backup', 'prod-a')} with Cluster: prod-a"
     assert str(run.artifacts["prod-a-report"]).count(advice) == len(("error", "table"))
     assert run.payloads["cluster.unhealthy"] == {"advice": advice, "errors": [advice]}
 

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
+from typing import get_args
 
 import pytest
 
 from flows.runtime.prefect.links import format_ui_link
-from flows.runtime.prefect.overview import render_overview_page
+from flows.runtime.prefect.overview_page import render_overview_page
+from flows.runtime.prefect.pauses import pause_variable_name
 from tasks.base.output.overview_line import LinePart, LineSubject
 from tasks.base.output.promises import PROMISE_NAMES, PromiseState
 
@@ -45,19 +47,33 @@ def test_the_overview_page_has_one_row_per_cluster_and_then_what_to_do() -> None
         make_line_part("h", "healthy").model_copy(update={"promises": ()}),  # as 0.1.0 has written it
         *(make_line_part(cluster, "healthy", subject="backups") for cluster in "acfgh"),
     ]
-    table, _legend, *advice = render_overview_page(parts, NOW).split("\n\n")
-    lines = table.replace("../../runs/flow-run/", "").replace("\N{NO-BREAK SPACE}", " ").splitlines()[2:]
-    rows = [line.split(" | ")[:4] for line in lines]
-    assert rows == [
-        ["| b", "[no quorum](members): No member has data.", "✗ ✓ ✓ ✗ ✓", "Nov 24 14:30"],
-        ["| c", "[unknown](members)", "? ? ? ✓ ?", "Nov 24 12:30, OVERDUE"],
-        ["| d", "[backups degraded](backups)", "✓ ✓ ✓ ✗ ✓", "Nov 24 14:30"],
-        ["| f", "not checked yet", "? ? ? ✓ ?", "-"],
-        ["| g", "[healthy](members), but see below", "✓ ✓ ✓ ✓ ✓", "Nov 24 14:30"],
-        ["| h", "[unknown](members)", "? ? ? ✓ ?", "Nov 24 14:30"],
-        ["| a", "[healthy](members)", "✓ ✓ ✓ ✓ ✓", "Nov 24 14:30"],
+    states, _legend, *advice, times, _forms, _written = render_overview_page(parts, {}, NOW).split("\n\n")
+    assert read_table(states) == [
+        ["cluster", "state", *PROMISE_NAMES],
+        ["b", "[no quorum](members): No member has data.", *"✗✓✓✗✓"],
+        ["c", "[unknown](members)", *"???✓?"],
+        ["d", "[backups degraded](backups)", *"✓✓✓✗✓"],
+        ["f", "not checked yet", *"???✓?"],
+        ["g", "[healthy](members), but see below", *"✓✓✓✓✓"],
+        ["h", "[unknown](members)", *"???✓?"],
+        ["a", "[healthy](members)", *"✓✓✓✓✓"],
     ]
     assert advice == ["#### b", "1. restore it", "* not in s3", "#### d", "* too old", "#### g", "* nearly full"]
+    checked = {row[0]: row[1] for row in read_table(times)}
+    assert (checked["b"], checked["c"], checked["f"]) == ("Nov 24 14:30", "Nov 24 12:30, OVERDUE", "-")
+
+
+def test_a_paused_cluster_needs_attention() -> None:
+    parts = [make_line_part(name, "healthy", subject=subject) for name in "ab" for subject in get_args(LineSubject)]
+    page = render_overview_page(parts, {pause_variable_name("b"): NOW + timedelta(hours=2)}, NOW)
+    assert read_table(page.split("\n\n")[0])[1][:2] == ["b", "**PAUSED**; [healthy](members)"]
+    assert "paused until 2026-11-24 16:30 UTC" in page
+    assert "No cluster needs attention" not in page
+
+
+def read_table(table: str) -> list[list[str]]:
+    headings, _, *rows = table.replace("../../runs/flow-run/", "").replace("\N{NO-BREAK SPACE}", " ").splitlines()
+    return [row.strip("| ").split(" | ") for row in (headings, *rows)]
 
 
 @pytest.mark.parametrize(
