@@ -24,7 +24,7 @@ STABLE_COMMANDS = frozenset(
         *("init", "validate", "doctor", "preflight-cluster", "bootstrap-cluster", "destroy-cluster"),
         *("add-member", "remove-member", "replace-member", "upgrade-cluster", "maintain-cluster"),
         *("renew-certificates", "rotate-ca", "client-certificate", "etcdctl", "pause"),
-        *("status", "check-cluster", "logs", "locks"),
+        *("status", "check-cluster", "logs", "test-receivers", "locks"),
         *("snapshot-backup", "continuous-backup", "verify-snapshots", "prune-snapshots", "restore-drill", "snapshots"),
         *("disaster-restore", "prune-data-dirs", "restores"),
         *("serve", "deploy", "trigger"),

@@ -121,6 +121,7 @@ main.add_section(
     *build_flow_commands("Monitor"),
     LazyCommand("logs"),
     LazyCommand("monitoring"),
+    LazyCommand("test-receivers"),
     LazyCommand("locks"),
 )
 main.add_section("Back up", *build_flow_commands("Back up"), snapshots)

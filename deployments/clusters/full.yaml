@@ -171,6 +171,33 @@ restore:                                # example; default: nothing is done to c
   after_verification:
     - {name: start-apiserver, machine: 10.0.0.21, command: systemctl start kube-apiserver}
 
+receivers:                              # example: who is notified; default: nobody
+  - name: hook
+    severity: info                      # the least severe alerts that it gets; default: warning
+    webhook: {url: https://alerts.example.com/, token: env:ALERT_TOKEN}
+  - name: secret-hook
+    webhook: {secret_url: env:ALERT_HOOK}
+  - name: alive
+    heartbeat: true                     # an outside service that notices when alerts stop
+    webhook: {secret_url: env:HEARTBEAT_URL}
+  - name: duty
+    pagerduty: {key: env:PAGERDUTY_KEY, url: https://events.pagerduty.com/v2/enqueue}
+  - name: genie
+    opsgenie: {key: env:OPSGENIE_KEY, url: https://api.opsgenie.com/}
+  - name: chat
+    slack: {url: env:SLACK_URL, channel: "#etcd"}
+  - name: mail
+    severity: critical
+    email:
+      to: oncall@example.com
+      sender: etcd@example.com
+      server: mail.example.com:587
+      user: etcd
+      password: env:SMTP_PASSWORD
+      tls: true
+
+repair: prepared                        # or automatic: the service replaces a member that has lost its data, without approval
+
 monitoring:                             # example; default: none, metrics on loopback only
   metrics:
     scheme: http                        # or https: with a client certificate
@@ -206,30 +233,6 @@ monitoring:                             # example; default: none, metrics on loo
     port: 3000
     external_url: https://grafana.example.com/       # example
     password: env:GRAFANA_PASSWORD      # example; default: generated, and kept in the state directory
-  receivers:                            # example: who is notified; default: nobody
-    - name: hook
-      severity: info                    # the least severe alerts that it gets; default: warning
-      webhook: {url: https://alerts.example.com/, token: env:ALERT_TOKEN}
-    - name: secret-hook
-      webhook: {secret_url: env:ALERT_HOOK}
-    - name: alive
-      heartbeat: true                   # an outside service that notices when alerts stop
-      webhook: {secret_url: env:HEARTBEAT_URL}
-    - name: duty
-      pagerduty: {key: env:PAGERDUTY_KEY, url: https://events.pagerduty.com/v2/enqueue}
-    - name: genie
-      opsgenie: {key: env:OPSGENIE_KEY, url: https://api.opsgenie.com/}
-    - name: chat
-      slack: {url: env:SLACK_URL, channel: "#etcd"}
-    - name: mail
-      severity: critical
-      email:
-        to: oncall@example.com
-        sender: etcd@example.com
-        server: mail.example.com:587
-        user: etcd
-        password: env:SMTP_PASSWORD
-        tls: true
   rules: [./team.rules.yml]             # example: your own rule files
   textfile_directory: /var/lib/prometheus/node-exporter  # example: for your own Prometheus; default: none
   textfile_target: 127.0.0.1:9100       # where your Prometheus finds the node_exporter that reads it

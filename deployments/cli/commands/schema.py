@@ -33,6 +33,7 @@ _REPORTS = {
     "doctor": "doctor:DoctorReport",
     "history": "history_report:HistoryReport",
     "locks": "locks:LocksReport",
+    "test-receivers": "test_receivers:ReceiverTestReport",
     "logs": "logs:LogsReport",
     "monitoring": "monitoring:MonitoringExportReport",
     "pause": "pause:PauseReport",

@@ -70,6 +70,9 @@ def report_config_problems(context: ConfigCheckContext, *, hosts: bool) -> None:
     _report_hook_problems(context, "after_verification")
     _report_drill_problems(context)
     _report_monitoring_problems(context)
+    _report_receivers_problems(context)
+    if context.file.repair == "automatic" and context.cluster.is_externally_managed:
+        context.add_problem(("repair",), "members that another tool manages are never repaired", "leave it out")
 
 
 def _report_endpoint_problems(context: ConfigCheckContext) -> None:
@@ -367,14 +370,7 @@ def _report_metrics_address_problems(context: ConfigCheckContext, key: KeyPath, 
 
 def _report_monitoring_section_problems(context: ConfigCheckContext, monitoring: MonitoringSettings) -> None:
     path: KeyPath = ("monitoring",)
-    _report_duplicate_names(context, (*path, "receivers"), "receiver", monitoring.receivers)
-    for index, receiver in enumerate(monitoring.receivers):
-        _report_receiver_problems(context, (*path, "receivers", index), receiver)
     if monitoring.host is None or context.cluster.monitoring_host is None:
-        if monitoring.receivers:
-            message = "nobody is notified without a monitoring host"
-            hint = "leave it out" if context.cluster.is_externally_managed else "add `host: {machine: 10.0.0.21}`"
-            context.add_problem((*path, "receivers"), message, hint, "warning")
         return
     _report_ssh_on_local_machine(context, (*path, "host"), monitoring.host.machine, monitoring.host.ssh)
     host = context.cluster.monitoring_host.host
@@ -391,7 +387,25 @@ def _report_monitoring_section_problems(context: ConfigCheckContext, monitoring:
     _report_port_conflicts(context, monitoring, host)
 
 
+def _report_receivers_problems(context: ConfigCheckContext) -> None:
+    file = context.file
+    path: KeyPath = ("receivers",) if file.receivers else ("monitoring", "receivers")
+    if file.receivers and file.monitoring and file.monitoring.receivers:
+        hint = "move them to the top-level `receivers`"
+        context.add_problem(("monitoring", "receivers"), "receivers are listed in two places", hint)
+        return
+    _report_duplicate_names(context, path, "receiver", context.cluster.receivers)
+    for index, receiver in enumerate(context.cluster.receivers):
+        _report_receiver_problems(context, (*path, index), receiver)
+
+
 def _report_receiver_problems(context: ConfigCheckContext, path: KeyPath, receiver: AlertReceiver) -> None:
+    if receiver.heartbeat and context.cluster.monitoring_host is None:
+        message = "only the Alertmanager on a monitoring host sends heartbeats"
+        context.add_problem((*path, "heartbeat"), message, "leave it out", "warning")
+    elif receiver.heartbeat and "severity" in receiver.model_fields_set:
+        message = "this has no effect: a heartbeat gets only EtcdWatchdog"
+        context.add_problem((*path, "severity"), message, "leave it out", "warning")
     integrations = ("webhook", "slack", "pagerduty", "opsgenie", "email")
     configured = [name for name in integrations if getattr(receiver, name) is not None]
     if len(configured) != 1:

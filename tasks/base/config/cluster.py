@@ -251,6 +251,8 @@ class Cluster:
     drill: DrillSettings = field(default_factory=DrillSettings)
     drill_host: DrillHost | None = None  # where drills restore; None for the machine that the flow runs on
     maintenance: MaintenanceSettings = field(default_factory=MaintenanceSettings)
+    receivers: tuple[AlertReceiver, ...] = ()  # with those in the section `monitoring`
+    repair: Literal["prepared", "automatic"] = "prepared"  # whether a repair that the service starts waits for approval
     monitoring: MonitoringSettings | None = None  # None if members serve their metrics on loopback only
     monitoring_host: MonitoringHost | None = None  # the monitoring host, None if the file has none
     endpoints: tuple[MemberEndpoint, ...] = ()  # the members, if another tool manages them; there are no hosts then

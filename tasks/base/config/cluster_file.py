@@ -9,7 +9,7 @@ import ipaddress
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 from pydantic import model_validator
 
@@ -29,7 +29,7 @@ from tasks.base.config.cluster import (
 )
 from tasks.base.config.etcd import EtcdSettings, PkiSettings
 from tasks.base.config.hosts import ClientCertificate, ClientLogin, HostSection, JumpSection, SshSection
-from tasks.base.config.monitoring import MonitoringSettings
+from tasks.base.config.monitoring import AlertReceiver, MonitoringSettings
 from tasks.base.config.problems import KeyPath
 from tasks.base.config.restore import DrillSettings, HookSection, MaintenanceSettings, RestoreSection
 from tasks.base.config.retries import RetrySettings
@@ -114,6 +114,19 @@ class ClusterFile(ConfigSection):
         "When to defragment databases, and commands to run before and after a flow restarts a single member.",
         {"schedule": "30 2 * * 6"},
     )
+    receivers: tuple[AlertReceiver, ...] = config_field(
+        (),
+        "Who is notified of this cluster's faults, and of their end: by `serve` or your own Prefect server, and by the "
+        "Alertmanager on the monitoring host. Default: nobody.",
+        [{"name": "oncall", "webhook": {"url": "https://alerts.example.com/"}}],
+        max_length=20,
+    )
+    repair: Literal["prepared", "automatic"] = config_field(
+        "prepared",
+        "What the service does if one member's data is gone or damaged, and all others are healthy: it starts "
+        "replace-member, which waits for approval (prepared) or does not (automatic). Default: prepared.",
+        "automatic",
+    )
     monitoring: MonitoringSettings | None = config_field(
         None,
         "Metrics and alerts. Default: none; members then serve metrics on loopback only, where flows read them.",
@@ -174,10 +187,16 @@ class ClusterResolver:
             drill=self._expand_schedules(file.drill, schedule="drill"),
             maintenance=self._expand_schedules(file.maintenance, schedule="maintenance"),
             drill_host=self._resolve_drill_host(),
+            receivers=self._list_receivers(),
+            repair=file.repair,
             monitoring=file.monitoring,
             monitoring_host=self._resolve_monitoring_host(file.monitoring) if file.monitoring else None,
             source=source,
         )
+
+    def _list_receivers(self) -> tuple[AlertReceiver, ...]:
+        monitoring = self.file.monitoring
+        return (*self.file.receivers, *(monitoring.receivers if monitoring else ()))
 
     def _expand_schedules(self, settings: _Settings, **purposes: str) -> _Settings:
         """Replace ``H`` in the named cron settings; each keyword gives the purpose that its value is derived from."""
@@ -304,7 +323,7 @@ class ClusterResolver:
             alertmanager=monitoring.alertmanager,
             node_exporter=monitoring.node_exporter,
             grafana=monitoring.grafana,
-            receivers=monitoring.receivers,
+            receivers=self._list_receivers(),
             rules=monitoring.rules,
         )
 

@@ -106,8 +106,8 @@ class MetricsSettings(ConfigSection):
     scheme: Literal["http", "https"] = config_field(
         "http",
         "Default and recommended: http, as metrics contain names and numbers, no keys or values; a firewall can limit "
-        "who reads them. With https, Prometheus needs a client certificate from the cluster's CA, and that also "
-        "lets it read and write all keys, Kubernetes' Secrets included, unless etcd's authentication is enabled. "
+        "who reads them. With https, Prometheus needs a client certificate from the cluster's CA, which etcd also "
+        "accepts on its client port. So https is refused unless etcd's authentication is enabled: see `clients`. "
         "Each host has such a certificate, metrics-etcd-client.",
         "http",
     )
@@ -389,7 +389,7 @@ class MonitoringSettings(ConfigSection):
     )
     receivers: tuple[AlertReceiver, ...] = config_field(
         (),
-        "Who is notified of alerts about this cluster. Default: nobody; alerts are only visible in Prometheus.",
+        "The same as the top-level `receivers`, which need no section `monitoring`; use only one of the two.",
         [{"name": "oncall", "webhook": {"url": "https://alerts.example.com/"}}],
         max_length=20,
     )

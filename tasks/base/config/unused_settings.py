@@ -199,6 +199,3 @@ def _report_monitoring_settings(context: ConfigCheckContext) -> None:
     if not monitoring.exports_flow_metrics:
         reason = "Prometheus gets no metrics about backups"
         _warn(context, (*path, "alerts"), monitoring.alerts, ["backup_age", "drill_age"], reason, hint)
-    for index, receiver in enumerate(monitoring.receivers):
-        if receiver.heartbeat:
-            _warn(context, (*path, "receivers", index), receiver, ["severity"], "a heartbeat gets only EtcdWatchdog")

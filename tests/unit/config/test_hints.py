@@ -142,7 +142,6 @@ def test_the_hint_for_a_wrong_value_of_any_key_gives_a_valid_value(document: Doc
 STORE = "stores: [{name: a, directory: /a}]"
 ENDPOINTS = "hosts: []\nendpoints: ['http://a:2379']\n"
 MONITOR = "host: {machine: 10.0.0.21}"
-RECEIVER = "{name: a, webhook: {url: 'https://a/'}}"
 HOOK = "{name: a, command: x}"
 
 
@@ -210,8 +209,8 @@ CONFLICTS: list[tuple[Any, ...]] = [
     (f"monitoring: {{{MONITOR}, prometheus: {{retention_time: 6m}}}}", "monitoring.prometheus.retention_time"),
     ("restore: {before_stop: [{name: a, command: x, ssh: {user: a}}]}", "restore.before_stop[0].ssh"),
     (f"{ENDPOINTS}monitoring: {{{MONITOR}}}", "monitoring.host"),
-    (f"monitoring: {{receivers: [{RECEIVER}]}}", "monitoring.receivers"),
-    (f"{ENDPOINTS}monitoring: {{receivers: [{RECEIVER}]}}", "monitoring.receivers"),
+    ("receivers: [{name: a, heartbeat: true, webhook: {url: 'https://a/'}}]", "receivers[0].heartbeat"),
+    (f"{ENDPOINTS}repair: automatic", "repair"),
     (f"monitoring: {{{MONITOR}, prometheus: {{version: 2.42.0}}}}", "monitoring.prometheus.version"),
     ("monitoring: {host: {machine: a, listen_address: 10.0.0.1}}", "monitoring.host.listen_address"),
     (

@@ -7,6 +7,7 @@ import pytest
 from tasks.base.config.cluster import MonitoringHost
 from tasks.base.config.monitoring import EmailSettings, SlackSettings, WebhookSettings
 from tasks.base.config.secrets import SecretRef
+from tasks.errors import InputError
 from tests.support.config.cluster_files import MINIMAL, cluster_file_problems, load_cluster_text, parse_cluster_text
 
 
@@ -107,7 +108,16 @@ def test_listening_beyond_loopback_causes_a_warning() -> None:
     assert "can silence alerts" in warning.message
 
 
-def test_receivers_without_a_monitoring_host_cause_a_warning() -> None:
-    text = MINIMAL + "monitoring: {receivers: [{name: a, webhook: {url: 'http://x/'}}]}\n"
-    (warning,) = parse_cluster_text(text).warnings
-    assert "nobody is notified" in warning.message
+def test_receivers_are_named_once_for_prefect_and_alertmanager() -> None:
+    receivers = "receivers: [{name: a, webhook: {url: 'http://x/'}}]"
+    alone = parse_cluster_text(f"{MINIMAL}{receivers}\n")
+    assert (alone.cluster.monitoring, [*alone.warnings]) == (None, []), "no member has to serve metrics for that"
+    for text in (
+        f"{receivers}\nmonitoring: {{host: {{machine: local}}}}",
+        f"monitoring: {{host: {{machine: local}}, {receivers}}}",
+    ):
+        cluster = parse_cluster_text(f"{MINIMAL}{text}\n").cluster
+        assert cluster.monitoring_host
+        assert cluster.receivers == cluster.monitoring_host.receivers == alone.cluster.receivers
+    with pytest.raises(InputError, match="two places"):
+        parse_cluster_text(f"{MINIMAL}{receivers}\nmonitoring: {{{receivers}}}\n")
