@@ -30,13 +30,15 @@ members:
     severity: critical
     summary: "{{ $labels.instance }} of <name> sees no leader"
     description: "{{ $labels.instance }} is running, but sees no leader: it refuses writes and consistent reads."
-  - alert: EtcdMemberDown
+  - &down
+    alert: EtcdMemberDown
     expr: up{<etcd>} == 0
     for: 2m
     severity: warning
     summary: "{{ $labels.instance }} of <name> is down"
     description: "{{ $labels.instance }} does not respond to Prometheus. Members that <name> can lose: <spare> of
       <members>, this one included."
+  - {<<: *down, for: 15m, severity: critical}
   - alert: EtcdNotWatched
     expr: absent(up{<etcd>})
     for: 5m

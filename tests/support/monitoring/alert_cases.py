@@ -169,6 +169,7 @@ CASES = (
         "EtcdNoLeader", "critical", _series("etcd_server_has_leader", "1x9 0x400"), firing_at=11, not_firing_at=10
     ),
     AlertCase("EtcdMemberDown", "warning", _down(FIRST_MEMBER_LABELS), firing_at=12, not_firing_at=11),
+    AlertCase("EtcdMemberDown", "critical", _down(FIRST_MEMBER_LABELS), firing_at=25, not_firing_at=24),
     AlertCase("EtcdNotWatched", "critical", firing_at=5, not_firing_at=4, without="up"),
     AlertCase(
         "EtcdLeaderChangesOften",
