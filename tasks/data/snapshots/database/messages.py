@@ -83,6 +83,9 @@ Role = _declare("Role", name=(1, bytes), permissions=(2, Permission), repeated=(
 WalRecord = _declare("WalRecord", type=(1, int), crc=(2, int), data=(3, bytes))
 WalMetadata = _declare("WalMetadata", node_id=(1, int), cluster_id=(2, int))
 WalSnapshot = _declare("WalSnapshot", index=(1, int), term=(2, int), conf_state=(3, bytes))
+_SnapshotMetadata = _declare("SnapshotMetadata", conf_state=(1, bytes), index=(2, int), term=(3, int))
+RaftSnapshot = _declare("RaftSnapshot", data=(1, bytes), metadata=(2, _SnapshotMetadata))
+RaftSnapshotFile = _declare("RaftSnapshotFile", crc=(1, int), data=(2, bytes))  # snappb.Snapshot
 HardState = _declare("HardState", term=(1, int), vote=(2, int), commit=(3, int))
 Entry = _declare("Entry", type=(1, int), term=(2, int), index=(3, int), data=(4, bytes))
 ConfChange = _declare("ConfChange", type=(2, int), node_id=(3, int), context=(4, bytes))
