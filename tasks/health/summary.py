@@ -10,6 +10,7 @@ from tasks.data.copies.latest import find_latest_stored_state
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry
 from tasks.data.snapshots.verify.drills import DrillRecord, list_recorded_drills
 from tasks.errors import EtcdFlowsError
+from tasks.health.checks.application_certificates import read_application_certificates
 from tasks.health.observe import Observation
 from tasks.machines.etcd.endpoints import get_quota_bytes
 
@@ -46,6 +47,7 @@ def read_member_figures(observation: Observation) -> MemberFigures:
         return MemberFigures()
     largest = max(statuses, key=lambda status: status.db_bytes)
     expiries = [expiry for by_cert in observation.readable_cert_expiries.values() for expiry in by_cert.values()]
+    expiries += [record.expiry for record in read_application_certificates(observation).in_use]
     return MemberFigures(
         version=" to ".join(sorted({status.version for status in statuses})),
         db_bytes=largest.db_bytes,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -16,6 +16,7 @@ from deployments.cli.command_builder import (
     json_option,
 )
 from deployments.cli.output import print_report
+from tasks.base.config.clients import ClientSettings
 from tasks.base.config.cluster import Cluster, Host
 from tasks.base.config.commands import check_cluster_supports
 from tasks.base.config.etcd import MAX_COMMON_NAME_LENGTH
@@ -23,7 +24,14 @@ from tasks.base.config.load import load_cluster
 from tasks.base.messages import Command, Message
 from tasks.base.output.blocks import Block, CommandLine, Headline, Text, Verbatim
 from tasks.base.output.report import RenderOnly, Report
-from tasks.errors import InputError
+from tasks.data.clients.issued_certificates import (
+    DEFAULT_CERTIFICATE_DAYS,
+    Application,
+    describe_issued_certificate,
+    read_issued_certificates,
+    record_certificate,
+)
+from tasks.errors import InputError, raise_if_errors
 from tasks.machines.pki.application_files import write_application_files
 from tasks.machines.pki.authority import load_ca
 from tasks.machines.pki.certificates import CertificateSpec, format_utc_minute, parse_pem_certificates
@@ -39,6 +47,7 @@ class ClientCertificateReport(Report):
     not_after: str
     """End of the certificate, ISO 8601."""
     user: RenderOnly[str]
+    clients: RenderOnly[Mapping[str, ClientSettings] | None]  # those of the cluster file
     application: RenderOnly[str]  # see --for
     hosts: RenderOnly[Sequence[Host]]
 
@@ -50,8 +59,22 @@ class ClientCertificateReport(Report):
         yield Text("")
         yield from self._render_settings()
         yield Text("")
-        exception = "" if self.user == "root" else ", unless etcd's authentication is enabled"
-        yield Text(f"Whoever has this key can read and delete all data in the cluster{exception}.", "warning")
+        if warning := self._describe_access():
+            yield Text(warning, "warning")
+
+    def _describe_access(self) -> str:
+        """A warning if the certificate can do everything, or nothing."""
+        full_access = "Whoever has this key can read and delete all data in the cluster"
+        if self.user == "root":
+            return f"{full_access}."
+        if self.clients is None:
+            return f"{full_access}, unless etcd's authentication is enabled."
+        client = self.clients.get(self.user)
+        if self.application == "patroni":
+            return "" if client and client.password else f"Add {self.user} to `clients`, with a password."
+        if client is None:
+            return f"It gives no access until you add {self.user} to `clients`, and run bootstrap-cluster."
+        return f"{full_access}." if client.admin else ""
 
     def _render_settings(self) -> Iterator[Block]:
         ca, cert, key = self.ca, self.certificate, self.key
@@ -74,7 +97,11 @@ class ClientCertificateReport(Report):
                     f"  etcd3:\n    hosts: {addresses}\n    protocol: https\n"
                     f"    cacert: {ca}\n    cert: {cert}\n    key: {key}"
                 )
-                yield Text("If the cluster has etcd users, Patroni also needs username and password there.")
+                client = (self.clients or {}).get(self.user)
+                if client and client.password:
+                    yield Verbatim(f"    username: {self.user}\n    password: ...    # the value of {client.password}")
+                else:
+                    yield Text("If the cluster has etcd users, Patroni also needs username and password there.")
             case "python":
                 host = self.hosts[0]
                 yield Text("With the package etcd3:")
@@ -84,10 +111,30 @@ class ClientCertificateReport(Report):
                 )
 
 
+class DismissedCertificateReport(Report):
+    """Output of ``client-certificate --dismiss``."""
+
+    dismissed: str
+    """The name of the certificate."""
+    not_after: str
+    """End of the certificate, ISO 8601."""
+
+    def render(self) -> Iterator[Block]:
+        """Yield what was done, and what was not."""
+        end = format_utc_minute(datetime.fromisoformat(self.not_after))
+        yield Headline(f"{self.dismissed}: no more warnings about this certificate")
+        yield Text(
+            f"It is not revoked: its end is still {end}. To take a client's access away, remove it from `clients`."
+        )
+
+
+ClientCertificateReports = ClientCertificateReport | DismissedCertificateReport
+
+
 @click.command(
     "client-certificate",
     cls=CommandWithProgress,
-    examples=("prod-a billing", "prod-a patroni --for patroni --days 90 --dir certs"),
+    examples=("prod-a billing", "prod-a patroni --for patroni --days 90 --dir certs", "prod-a billing --dismiss"),
 )
 @cluster_argument
 @click.argument("name")
@@ -99,7 +146,13 @@ class ClientCertificateReport(Report):
     show_default=True,
     help="Application whose settings are printed.",
 )
-@click.option("--days", default=365, show_default=True, type=click.IntRange(1), help="Lifetime of the certificate.")
+@click.option(
+    "--days",
+    default=DEFAULT_CERTIFICATE_DAYS,
+    show_default=True,
+    type=click.IntRange(1),
+    help="Lifetime of the certificate.",
+)
 @click.option(
     "--dir",
     "directory",
@@ -107,19 +160,21 @@ class ClientCertificateReport(Report):
     default=".",
     help="Where the files are written; default: here.",
 )
+@click.option("--dismiss", is_flag=True, help="Issue nothing, but end the warnings about a certificate that is unused.")
 @json_option
 def run_client_certificate(
-    cluster_name: str, name: str, target: str, days: int, directory: Path, *, as_json: bool
+    cluster_name: str, name: str, target: Application, days: int, directory: Path, *, dismiss: bool, as_json: bool
 ) -> int:
     """Issue a client certificate for an application.
 
     Writes NAME.crt, NAME.key and ca.crt, and prints the settings that the application needs. To renew the
-    certificate, run this again; other files with these names are never replaced.
-    If the cluster has etcd users, the application logs in as the user NAME; Patroni needs a user name and password
-    instead.
+    certificate, run this again; other files with these names are never replaced. check-cluster warns 30 days before
+    the last certificate with this NAME expires. NAME is also the application's name in the cluster file's `clients`.
     """
     cluster = work_on_cluster(load_cluster(cluster_name).cluster)
     check_cluster_supports(cluster, "setup", "client-certificate")
+    if dismiss:
+        return print_report(_dismiss_certificate(cluster, name), as_json=as_json)
     ca, cert, key = _issue_certificate(cluster, name, target, days, directory.resolve(), datetime.now(UTC))
     end = parse_pem_certificates(cert.read_bytes())[0].not_valid_after_utc
     report = ClientCertificateReport(
@@ -128,16 +183,28 @@ def run_client_certificate(
         ca=ca,
         not_after=end.isoformat(timespec="seconds"),
         user=name,
+        clients=cluster.clients,
         application=target,
         hosts=cluster.hosts,
     )
     return print_report(report, as_json=as_json)
 
 
+def _dismiss_certificate(cluster: Cluster, name: str) -> DismissedCertificateReport:
+    known = read_issued_certificates(cluster)
+    record = known.records.get(name)
+    if record is None:
+        raise_if_errors(known.errors)
+        names = ", ".join(record.name for record in known.in_use) or "none"
+        raise InputError(f"no certificate with the name {name!r} is recorded", remedy=f"name one of these: {names}")
+    record_certificate(cluster, record.model_copy(update={"dismissed": True}), known)
+    return DismissedCertificateReport(dismissed=name, not_after=record.expiry.isoformat(timespec="seconds"))
+
+
 def _issue_certificate(
-    cluster: Cluster, name: str, target: str, days: int, directory: Path, now: datetime
+    cluster: Cluster, name: str, target: Application, days: int, directory: Path, now: datetime
 ) -> tuple[Path, Path, Path]:
-    if not name or len(name) > MAX_COMMON_NAME_LENGTH or "/" in name:
+    if not name or len(name) > MAX_COMMON_NAME_LENGTH or "/" in name or not name.isprintable():
         raise InputError(
             f"{name!r} can't be the name of a client", remedy=f"use 1-{MAX_COMMON_NAME_LENGTH} characters, no /"
         )
@@ -156,4 +223,7 @@ def _issue_certificate(
     # etcd's gateway for HTTP clients, such as Patroni, refuses certificates with a common name if there are etcd users.
     common_name = "" if target == "patroni" else name
     issued = authority.issue(CertificateSpec(name, common_name, name, ("client",), (), cluster.pki.key_type, days), now)
-    return write_application_files(directory, name, issued, authority, list_cluster_cas(cluster.pki, authority))
+    files = write_application_files(directory, name, issued, authority, list_cluster_cas(cluster.pki, authority))
+    record = describe_issued_certificate(name, target, days, parse_pem_certificates(issued.cert_pem)[0], authority.cert)
+    record_certificate(cluster, record, read_issued_certificates(cluster))
+    return files

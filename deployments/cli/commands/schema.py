@@ -28,7 +28,7 @@ _OK = {"type": "boolean", "description": "Whether the exit code is 0."}
 
 #: The report of each command, in this package. That of a flow is the return type of its function.
 _REPORTS = {
-    "client-certificate": "client_certificate:ClientCertificateReport",
+    "client-certificate": "client_certificate:ClientCertificateReports",
     "deploy": "deploy:DeployReport",
     "doctor": "doctor:DoctorReport",
     "history": "history_report:HistoryReport",
@@ -108,7 +108,8 @@ def _find_report_classes(name: str) -> list[type[Report]]:
     from flows.runtime.cluster_flow import get_direct_flow
 
     if name in _REPORTS:
-        return [pkgutil.resolve_name(f"{__package__}.{_REPORTS[name]}")]
+        report_type = pkgutil.resolve_name(f"{__package__}.{_REPORTS[name]}")
+        return list(get_args(report_type)) or [report_type]
     (module,) = (options_class.flow.module_name for options_class in FLOWS if options_class.flow.name == name)
     return_type = get_type_hints(get_direct_flow(pkgutil.resolve_name(f"flows.{module}:{module}")).function)["return"]
     return list(get_args(return_type)) or [return_type]  # a union, or one class

@@ -20,6 +20,7 @@ from tasks.base.config.monitoring import TEXTFILE_DIRECTORY
 from tasks.base.local import state_dir as store
 from tasks.base.local.no_links import open_regular_file
 from tasks.base.polling import poll_for
+from tasks.data.clients.issued_certificates import IssuedCertificates
 from tasks.data.copies.lost_keys import list_reported_lost_keys
 from tasks.data.snapshots.backup_age import CLOCK_SKEW_TOLERANCE, max_backup_age_seconds
 from tasks.data.snapshots.catalog import Catalog
@@ -31,7 +32,7 @@ from tasks.machines.ssh.scripts import FileWrite, build_write_files_script
 from tasks.machines.ssh.shell import Shell, open_shell
 
 #: Subject of a metric: each store, each member, or something that a cluster has only one of.
-MetricGroup = Literal["store", "member", "backup", "drill", "restore", "file"]
+MetricGroup = Literal["store", "member", "application", "backup", "drill", "restore", "file"]
 
 #: Groups with several subjects per cluster; the label that identifies the subject is named after the group.
 MULTI_SUBJECT_GROUPS = ("store", "member")
@@ -81,6 +82,11 @@ _DEFINITIONS: tuple[tuple[MetricGroup, str, str], ...] = (
     ("member", "certificate_not_after_timestamp_seconds", "When a certificate on the member's host expires."),
     ("member", "clock_offset_seconds", "Offset of the host's clock from that of the worker."),
     ("member", "clock_error_seconds", "Uncertainty of the measured clock offset."),
+    (
+        "application",
+        "application_certificate_not_after_timestamp_seconds",
+        "When an application's certificate expires.",
+    ),
     ("backup", "backup_success", "1 if the last backup succeeded in every store, else 0."),
     ("backup", "backup_ended_timestamp_seconds", "When the last backup ended, successful or not."),
     ("backup", "backup_succeeded_timestamp_seconds", "When the last successful backup ended."),
@@ -247,6 +253,19 @@ def prometheus_cert_metrics(host_name: str, not_after: datetime) -> MetricUpdate
     return MetricUpdate(
         "member", host_name, (_expiry_sample(host_name, "prometheus-client", not_after),), replaces_all=False
     )
+
+
+def application_cert_metrics(cluster: Cluster, certificates: IssuedCertificates) -> MetricUpdate:
+    """The certificates of applications. If some records could not be read, no earlier sample is removed."""
+    samples = (
+        MetricSample(
+            f"{_PREFIX}application_certificate_not_after_timestamp_seconds",
+            record.not_after,
+            (("application", record.name), ("renewal", str(record.build_renewal_command(cluster.name)))),
+        )
+        for record in certificates.in_use
+    )
+    return MetricUpdate("application", "", tuple(samples), replaces_all=certificates.is_complete)
 
 
 def run_result_metrics(group: Literal["backup", "drill"], ended: datetime, seconds: float | None) -> MetricUpdate:

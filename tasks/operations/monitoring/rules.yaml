@@ -302,6 +302,14 @@ hosts:
       humanizeDuration }}{{ else }}has expired{{ end }}. Connections that use an expired certificate fail.
       {{ if eq $labels.certificate `client` }}It is the worker's client_certificate: check-cluster <name> says how to
       replace it.{{ else }}<renewal>{{ end }}"
+  - alert: EtcdApplicationCertificateEnds
+    expr: etcd_flows_application_certificate_not_after_timestamp_seconds{<flows>} - time() < <limit>
+    for: 5m
+    severity: {warning: 2592000, critical: 604800}  # 30 days and 7
+    summary: the certificate of {{ $labels.application }} for <name> expires soon or has expired
+    description: "The certificate of {{ $labels.application }} {{ if gt $value 0.0 }}expires in {{ $value |
+      humanizeDuration }}{{ else }}has expired{{ end }}. Without a new one, it can't connect to <name>. Renew it:
+      {{ $labels.renewal }}"
   - alert: EtcdCaEnds
     expr: min by (cluster) (etcd_flows_certificate_not_after_timestamp_seconds{<flows>, certificate="ca"}) - time()
       < <limit>

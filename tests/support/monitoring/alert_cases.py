@@ -71,6 +71,10 @@ def _expiry_series(labels: str, certificate: str) -> str:
     return f'etcd_flows_certificate_not_after_timestamp_seconds{{{labels}, certificate="{certificate}"}}'
 
 
+_APPLICATION_EXPIRY = (
+    "etcd_flows_application_certificate_not_after_timestamp_seconds"
+    f'{{{FLOW_LABELS}, application="billing", renewal="etcd-flows client-certificate prod-a billing"}}'
+)
 #: Two probes every 30 seconds; at least one every five seconds while a link is down.
 _ROUNDS = "etcd_network_peer_round_trip_time_seconds_count"
 
@@ -341,6 +345,8 @@ CASES = (
     AlertCase("EtcdDrillSlow", "warning", _series("etcd_flows_drill_duration_seconds", "61x400", FLOW_LABELS), 1),
     AlertCase("EtcdCertificateEnds", "warning", {_expiry_series(_MEMBERS[1], "server"): f"{29 * DAY}x400"}, 6, 4),
     AlertCase("EtcdCertificateEnds", "critical", {_expiry_series(_MEMBERS[1], "server"): f"{6 * DAY}x400"}, 6, 4),
+    AlertCase("EtcdApplicationCertificateEnds", "warning", {_APPLICATION_EXPIRY: f"{29 * DAY}x400"}, 6, 4),
+    AlertCase("EtcdApplicationCertificateEnds", "critical", {_APPLICATION_EXPIRY: f"{6 * DAY}x400"}, 6, 4),
     AlertCase("EtcdCaEnds", "warning", {_expiry_series(labels, "ca"): f"{170 * DAY}x400" for labels in _MEMBERS}, 6, 4),
     AlertCase("EtcdCaEnds", "critical", {_expiry_series(_MEMBERS[2], "ca"): f"{29 * DAY}x400"}, 6, 4),
     AlertCase(

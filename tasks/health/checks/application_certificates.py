@@ -1,0 +1,59 @@
+"""When the certificates expire that were issued to applications."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.etcd import CERTIFICATE_ERROR_DAYS, CERTIFICATE_WARNING_DAYS
+from tasks.base.findings import Finding
+from tasks.base.messages import Message
+from tasks.data.clients.issued_certificates import CertificateRecord, IssuedCertificates, read_issued_certificates
+from tasks.health.model import Check
+from tasks.health.observe import Observation, fact
+
+
+@fact
+def read_application_certificates(observation: Observation) -> IssuedCertificates:
+    """Read the records; a store that has failed already is not waited for again."""
+    cluster = observation.cluster
+    if cluster.is_externally_managed:
+        return IssuedCertificates({}, [])
+    failed_stores = {store.name for store in cluster.snapshots.stores} - {item.store for item in observation.catalogs}
+    return read_issued_certificates(cluster, failed_stores)
+
+
+def _recorded_certificates(observation: Observation) -> Iterator[tuple[Cluster, IssuedCertificates]]:
+    certificates = read_application_certificates(observation)
+    if (certificates.in_use or certificates.errors) and observation.advice.diagnosis != "clock-wrong":
+        yield observation.cluster, certificates
+
+
+def application_certificate_findings(cluster: Cluster, certificates: IssuedCertificates) -> Iterator[Finding]:
+    """Yield a finding for each certificate, and for each record that can't be read."""
+    for error in certificates.errors:
+        yield Finding.warning(
+            Message("an application's certificate may be missing here: ", error.message), error.remedy or ""
+        )
+    for record in certificates.in_use:
+        yield judge_expiry(cluster, record, datetime.now(UTC))
+
+
+def judge_expiry(cluster: Cluster, record: CertificateRecord, now: datetime) -> Finding:
+    """Warn 30 days before the end. In the last week it is an error, but not yet for most of a short lifetime."""
+    days_left = (record.expiry - now) / timedelta(days=1)
+    text = f"the certificate of {record.name} {'expires' if days_left > 0 else 'expired'} on {record.expiry:%Y-%m-%d}"
+    if days_left >= CERTIFICATE_WARNING_DAYS:
+        return Finding.ok(text)
+    remedy = Message(
+        "run ",
+        record.build_renewal_command(cluster).in_backticks,
+        ", and give the application the new files; or, if it is no longer in use, ",
+        record.build_dismissal_command(cluster).in_backticks,
+    )
+    is_urgent = days_left < min(CERTIFICATE_ERROR_DAYS, record.days / 3)
+    return Finding.error(text, remedy) if is_urgent else Finding.warning(text, remedy)
+
+
+CHECKS = (Check("certificates/applications", _recorded_certificates, application_certificate_findings),)
