@@ -1,7 +1,7 @@
 """bootstrap-cluster: set up a healthy TLS cluster on bare hosts, or update a cluster to match its file.
 
 Manual equivalent: download the release, create the CA and the certificates, write env file and unit on every host,
-start the members, wait until they are healthy, and check that etcdctl works.
+start the members, wait until they are healthy, check that etcdctl works, and create the clients' users.
 
 Prefect entrypoint: ``flows.bootstrap_cluster.bootstrap_cluster``
 In a checkout, also: ``flows/bootstrap_cluster.py:bootstrap_cluster``
@@ -28,9 +28,8 @@ from tasks.data.cluster.inspect import inspect_cluster, refresh_state
 from tasks.data.cluster.locking import cluster_lock
 from tasks.data.cluster.needs import check_needs
 from tasks.data.cluster.state import ClusterState
-from tasks.data.kubernetes.api_server import find_failing_api_servers, plan_api_repair
-from tasks.data.kubernetes.certificates import find_outdated_control_planes
-from tasks.errors import Refused
+from tasks.data.kubernetes.api_server import plan_api_repair
+from tasks.errors import raise_if_errors
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.install.binaries import with_installed_version
 from tasks.machines.pki.authority import CertificateAuthority, load_ca_without_key
@@ -47,47 +46,51 @@ from tasks.operations.restore.previous_data import plan_rest_of_interrupted_rest
 from tasks.operations.restore.repetition import is_created_from_snapshot
 from tasks.operations.shared_steps.first_timeline import ClusterIdentity
 from tasks.operations.shared_steps.start import start_members, wait_for_members
+from tasks.operations.shared_steps.users import NO_USER_CHANGES, UserPlan, inspect_users, plan_user_changes
 
 FLOW = BootstrapCluster.flow.name
 
 
 @cluster_flow(BootstrapCluster)
 def bootstrap_cluster(cluster: Cluster, options: BootstrapCluster) -> BootstrapReport | RestoreReport:
-    snapshot_request = build_snapshot_request(cluster, options)
+    snapshot = build_snapshot_request(cluster, options)  # None without --from-snapshot
 
     state = inspect_cluster(cluster)
     file_version = state.cluster.release.version
     # Members keep their version: only upgrade-cluster changes it.
     state = replace(state, cluster=with_installed_version(state.cluster, state.facts))
-    if snapshot_request and is_control_plane_lost(state):
+
+    if snapshot and is_control_plane_lost(state):
         checks.check_all_hosts_reachable(state, options.accept)
-        owner, request = snapshot_request
-        return bootstrap_control_plane(state, owner, request, options)
+        return bootstrap_control_plane(state, snapshot.owner, snapshot.request, options)
     check_endpoint_can_be_set(state, options.api_endpoint)
     checks.check_bootstrap_can_help(state)
-    if snapshot_request:
-        checks.check_all_hosts_reachable(state, options.accept)
-        if not is_created_from_snapshot(state, snapshot_request.owner, snapshot_request.request):
-            return bootstrap_from_snapshot(state, snapshot_request, options)
-    elif checks.can_only_start_members(state):
+    if not snapshot and checks.can_only_start_members(state):
         return only_start_stopped_members(state, options)
-    else:
-        checks.check_all_hosts_reachable(state, options.accept)
-        checks.check_no_backups_ignored(state, options.accept)
-    if not options.clone:  # a clone gets a CA of its own
-        recover_ca(state.cluster, state.facts, options.store, snapshot_request.owner if snapshot_request else None)
 
-    identity = ClusterIdentity.generate()
-    failing_api_servers = find_failing_api_servers(state.cluster, state.facts, state.serving_members)
-    nodes_to_restart = sorted({*failing_api_servers, *find_outdated_control_planes(state.cluster, state.facts)})
+    checks.check_all_hosts_reachable(state, options.accept)
+    if not snapshot:
+        checks.check_no_backups_ignored(state, options.accept)
+    elif not is_created_from_snapshot(state, snapshot.owner, snapshot.request):
+        return bootstrap_from_snapshot(state, snapshot, options)
+    if not options.clone:  # a clone gets a CA of its own
+        recover_ca(state.cluster, state.facts, options.store, snapshot.owner if snapshot else None)
+    return apply_cluster_file(state, file_version, options)
+
+
+def apply_cluster_file(state: ClusterState, file_version: str, options: BootstrapCluster) -> BootstrapReport:
+    """Set up or update all hosts, and etcd's users. ``file_version`` is etcd's version in the cluster file."""
+    identity = ClusterIdentity.generate()  # used only if the cluster is new
+    nodes_to_restart = checks.find_control_planes_to_restart(state)
+    users = inspect_users(state)
 
     @task("compute-plan")
     def compute_plan(facts: Mapping[str, HostFacts]) -> Plan:
         current_state = refresh_state(state, facts)  # another member may be the leader by now
         with checks.checking_live_state(current_state):
-            authority = load_ca_without_key(cluster)
-            current_plan = plan_bootstrap(current_state, authority, identity, options.accept, nodes_to_restart)
-        return confirm_reverted_settings(current_state, current_plan, options)
+            authority = load_ca_without_key(state.cluster)
+            current_plan = plan_bootstrap(current_state, authority, identity, options.accept, nodes_to_restart, users)
+        return confirm_risks(current_state, current_plan, options, users)
 
     plan = compute_plan(state.facts)
     checks.check_file_has_all_voters(state, plan)
@@ -99,6 +102,7 @@ def bootstrap_cluster(cluster: Cluster, options: BootstrapCluster) -> BootstrapR
         return report_bootstrap_plan(plan, findings)
     check_preflight_passed(findings)
 
+    # Locks the hosts, plans again, and runs the phases.
     with checks.advising_if_members_fail(state):
         outcome = apply_plan(state.cluster, plan, cluster_lock(state.cluster, FLOW), compute_plan)
     return report_bootstrap(state, plan, findings, outcome)
@@ -110,15 +114,18 @@ def plan_bootstrap(
     identity: ClusterIdentity,
     accept: Collection[str] = (),
     nodes_to_restart: Collection[str] = (),
+    users: UserPlan = NO_USER_CHANGES,
 ) -> Plan:
     """The phases of a bootstrap, in order. Those that have nothing to do are left out.
 
     Args:
         nodes_to_restart: With kubeadm, the hosts whose API server does not work, or whose certificates were renewed.
+        users: How etcd's users differ from the cluster file's ``clients``.
 
     Raises:
         Refused: A host has foreign data or a changed identity, or the cluster needs more than a bootstrap.
     """
+    checks.check_metrics_are_safe(state)
     changes = diff_against_cluster_file(state, authority, identity)
     parts: list[Phase | Stage] = [
         phases.install_and_configure(changes),
@@ -128,6 +135,7 @@ def plan_bootstrap(
         wait_for_members(state.cluster, changes.wait_before_restarts),
         *phases.rolling_restart(changes),  # one at a time, the leader last; one that fails gets its settings back
         wait_for_members(state.cluster, changes.wait_after_restarts),
+        plan_user_changes(state, users),  # with `clients`: users and roles, then authentication
         phases.remove_unused_data(state),
         *phases.reclaim_space_if_full(state, accept),
         # A restore has left them.
@@ -136,26 +144,26 @@ def plan_bootstrap(
         *replace_lost_nodes(find_unfinished_nodes(state)),  # a restore of the control plane has left them
         *plan_rest_of_interrupted_restore(state, accept),  # store the previous data, back up
     ]
-    return make_plan(FLOW, state.cluster.name, parts, changes.notes, changes.certificates.authority)
+    return make_plan(FLOW, state.cluster.name, parts, [*users.notes, *changes.notes], changes.certificates.authority)
 
 
-def confirm_reverted_settings(state: ClusterState, plan: Plan, options: BootstrapCluster) -> Plan:
-    """Return the plan, with a note if it undoes a change of the settings, as an outdated cluster file does.
+def confirm_risks(
+    state: ClusterState, plan: Plan, options: BootstrapCluster, users: UserPlan = NO_USER_CHANGES
+) -> Plan:
+    """Return the plan with a note on each of its risks: it undoes a change of the settings, or locks clients out.
 
     Raises:
-        Refused: It does, and is to be applied without a confirmation.
+        Refused: It has one, and is to be applied without a confirmation.
     """
-    reverted = checks.describe_reverted_settings(state, plan)
-    if not reverted:
-        return plan
-    confirm = Options("--confirm", state.cluster.name)
+    risks = checks.list_risks(state, plan, users)
     if options.plan_only:
-        return plan.with_notes(Message(f"{reverted}; that needs ", confirm))
+        confirm = Options("--confirm", state.cluster.name)
+        return plan.with_notes(*(Message(risk.message, "; that needs ", confirm) for risk in risks))
     if not options.confirm:
-        remedy = Message("get the current cluster file; or, to go back to these settings, run again with ", confirm)
-        raise Refused(reverted, remedy=remedy)
-    check_confirmation(state.cluster, options.confirm)
-    return plan.with_notes(reverted)
+        raise_if_errors(risks)
+    elif risks:
+        check_confirmation(state.cluster, options.confirm)
+    return plan.with_notes(*(risk.message for risk in risks))
 
 
 def only_start_stopped_members(state: ClusterState, options: BootstrapCluster) -> BootstrapReport:
@@ -166,7 +174,7 @@ def only_start_stopped_members(state: ClusterState, options: BootstrapCluster) -
     """
 
     def compute_plan(current_state: ClusterState) -> Plan:
-        return confirm_reverted_settings(current_state, phases.plan_start_stopped_members(current_state), options)
+        return confirm_risks(current_state, phases.plan_start_stopped_members(current_state), options)
 
     plan = compute_plan(state)
     publish_plan(plan)

@@ -17,6 +17,8 @@ from flows.reports.monitoring import MonitoringReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.base.config.cluster import Cluster
+from tasks.data.clients.live_users import is_auth_enabled
+from tasks.data.clients.metrics_access import check_prometheus_cannot_write
 from tasks.data.cluster.inspect import inspect_cluster, refresh_state
 from tasks.data.cluster.locking import cluster_lock
 from tasks.data.cluster.needs import check_needs
@@ -49,6 +51,8 @@ def enable_monitoring(cluster: Cluster, options: EnableMonitoring) -> Monitoring
     facts = inspect_monitoring_host(cluster)
     if state.quorum is None and not is_monitored(cluster, facts):
         raise diagnose_cluster(state).to_error("nothing was changed; monitoring would send alerts at once")
+    if state.quorum:
+        check_prometheus_cannot_write(cluster, is_auth_enabled=is_auth_enabled(state))
     monitored_cluster = cluster
 
     def plan_host(facts: MonitoringFacts) -> Plan:

@@ -34,6 +34,7 @@ from tasks.machines.plans.render import publish_plan
 from tasks.machines.preflight.run import add_waiver_notes, check_preflight_passed
 from tasks.operations.membership import join_phases as phases
 from tasks.operations.membership.checks import check_host_reachable, find_host
+from tasks.operations.membership.host_users import add_host_users
 from tasks.operations.membership.join import (
     MemberJoin,
     check_member_network,
@@ -114,6 +115,7 @@ def plan_join(join: MemberJoin, accept: Collection[str] = ()) -> Plan:
         *([phases.compare_other_members(join)] if join.is_learner_running else remove_previous_member),
         phases.clear_corrupt_alarm(join),  # before the copy, which takes minutes: during the alarm, no client can write
         phases.move_leadership_from_diverged_members(join),
+        add_host_users(join),
         *([] if join.is_learner_running else start_as_learner),
         phases.wait_until_caught_up(join),
         phases.restart_kubernetes(join),

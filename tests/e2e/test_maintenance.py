@@ -42,14 +42,14 @@ def test_settings_change_member_by_member(trio: RunningCluster) -> None:
     content = yaml.safe_load(product.file.read_text())
     for entry, host in zip(content["hosts"], hosts, strict=True):
         entry["metrics_address"] = host.address2
-    product.write(content | {"monitoring": {"metrics": {"scheme": "https"}}})
+    product.write(content | {"monitoring": {"metrics": {"scheme": "https"}}, "clients": {}})
     plan = product.bootstrap("--plan").json["plan"]
     assert [main_pid(host) for host in hosts] == before
     changes = [phase for phase in plan["phases"] if phase["name"].startswith("change ")]
     assert [phase["name"] for phase in changes][2:] == [f"change {leader.name}, the leader"]
     assert "- ETCD_HEARTBEAT_INTERVAL=100" in [line for step in changes[0]["steps"] for line in step["changes"]]
     with BackgroundWriter(product, hosts):
-        product.bootstrap()
+        product.bootstrap("--confirm", "prod-a")
     assert all(pid != old for pid, old in zip([main_pid(host) for host in hosts], before, strict=True))
     assert cluster_id(hosts[0]) == identity
     for host in hosts:

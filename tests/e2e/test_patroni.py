@@ -6,16 +6,19 @@ import json
 import os
 import shutil
 import signal
+import ssl
 import subprocess
 import sys
 import tempfile
 import time
+from base64 import b64encode
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 from urllib.request import Request, urlopen
 
+import httpx
 import pytest
 import yaml
 
@@ -24,10 +27,12 @@ from tests.lab.base import CACHE
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import run_outside_lab, wait_until
-from tests.support.cli.cluster_cli import ClusterCli, assert_healthy, lose_data
+from tests.support.cli.cluster_cli import ROOT, ClusterCli, assert_healthy, lose_data
 from tests.support.cli.fixtures import MakeProduct
+from tests.support.etcd.go_client import run_go_client
 from tests.support.existing_clusters.other_units import WITHOUT_TLS
 from tests.support.existing_clusters.password_cluster import build_password_cluster, lose_member
+from tests.support.kubernetes.apiserver import run_api_server
 from tests.support.restore.scenario import fetch_snapshot
 
 pytestmark = pytest.mark.extended  # test_members.py and test_maintenance.py, with a real client
@@ -211,6 +216,8 @@ def test_patroni_with_a_password_has_its_leader_again_after_a_total_loss(
         "user grant-role patroni patroni",
     ):
         cluster.etcdctl(hosts[0], command)
+    for _ in range(100):  # each login is an entry of the log, so the tokens get an index that a new log has not
+        cluster.etcdctl(hosts[0], "put filler x")
     addresses = ",".join(f"{host.address}:2379" for host in hosts)
     with run_patroni_pair({"hosts": addresses, "username": "patroni", "password": "for-patroni"}) as postgres:
         postgres.request("config", change={"master_start_timeout": 123})
@@ -228,6 +235,67 @@ def test_patroni_with_a_password_has_its_leader_again_after_a_total_loss(
         wait_until("the leader is the primary", lambda: postgres.request("primary", leader) is not None, 60)
         assert postgres.request("config")["master_start_timeout"] == 123
     cluster.assert_unchanged()
+
+
+def test_declared_clients_work_again_after_the_loss_of_two_members(
+    lab: Lab, make_product: MakeProduct, tmp_path: Path
+) -> None:
+    """Patroni and Kubernetes are set up as in the manual. No client is restarted."""
+    run_outside_lab(packages)
+    product, hosts = make_product(), lab.boot_fresh_hosts(3)
+    product.environ |= {"PATRONI_ETCD_PASSWORD": "for patroni", "JOBS_PASSWORD": "for-jobs"}
+    clients = yaml.safe_load((ROOT / "docs/changes.md").read_text().partition("\nclients:")[2].partition("```")[0])
+    clients["jobs"] = {"prefixes": ["/jobs/"], "password": "env:JOBS_PASSWORD"}
+    product.write_cluster_file(hosts, snapshots=product.snapshot_settings, clients=clients)
+    product.bootstrap()
+    with ExitStack() as stack:
+        keys = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="efl-keys-")))
+        etcd3 = read_patroni_settings(product, keys) | {"password": "for patroni"}
+        go_client = stack.enter_context(run_go_client(etcd3 | {"username": "jobs", "password": "for-jobs"}, 20_000))
+        words = ("client-certificate", "kube-apiserver", "--for", "kubernetes", "--dir", str(tmp_path))
+        options = [word for word in product.run_ok(*words, as_json=False).stdout.split() if word.startswith("--etcd")]
+        api = stack.enter_context(run_api_server([*options, "--etcd-compaction-interval=3s"], tmp_path))
+        postgres = stack.enter_context(run_patroni_pair(etcd3))
+        api.create("before")
+        first_revision = ("etcdctl", "--", "get", "/", "--rev=2")
+        wait_until("Kubernetes compacts", lambda: "compacted" in product.run(*first_revision, as_json=False).output, 60)
+        assert [try_key(etcd3, verb, "/service/other") for verb in ("put", "range")] == [200, 200]
+        assert [try_key(etcd3, verb, "/registry/x") for verb in ("put", "range", "deleterange")] == [403] * 3
+
+        for host in hosts[1:]:
+            lose_data(host)
+        wait_until("the primary steps down", lambda: postgres.request("primary") is None, 120)
+        assert [command.split()[1] for command in product.follow_advice()] == ["disaster-restore"]
+
+        go_client.wait_for_next_write()
+        wait_until("Patroni has a leader and a replica again", postgres.has_leader_and_replica, 120)
+        wait_until("Kubernetes is ready", lambda: api.client.get("/readyz").is_success, 120)
+        api.create("after")
+        assert {"before", "after"} <= api.names()
+        writer = start_system_python("-c", WRITER, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        time.sleep(2)
+        summary = json.loads(writer.communicate("end\n", timeout=60)[0])
+        assert (summary["failed"], summary["done"] > 0) == ([], True)
+        assert try_key(etcd3, "range", "/registry/x") == 403
+        assert all(process.poll() is None for process in postgres.running.values())
+
+
+def read_patroni_settings(product: ClusterCli, keys: Path) -> dict[str, str]:
+    """Issue Patroni's certificate, and return the section that the command prints."""
+    output = product.run_ok("client-certificate", "patroni", "--for", "patroni", "--dir", str(keys), as_json=False)
+    for path in (keys, *keys.iterdir()):
+        shutil.chown(path, "nobody", "nogroup")
+    return dict(yaml.safe_load(output.stdout.partition("In patroni.yml:")[2])["etcd3"])
+
+
+def try_key(etcd3: dict[str, str], verb: str, key: str) -> int:
+    """Send a request as Patroni does, with its certificate and its password; return the HTTP status."""
+    context = ssl.create_default_context(cafile=etcd3["cacert"])
+    context.load_cert_chain(etcd3["cert"], etcd3["key"])
+    with httpx.Client(base_url=f"https://{etcd3['hosts'].split(',')[0]}/v3", verify=context, trust_env=False) as client:
+        login = {"name": etcd3["username"], "password": etcd3["password"]}
+        headers = {"authorization": client.post("/auth/authenticate", json=login).json()["token"]}
+        return client.post(f"/kv/{verb}", json={"key": b64encode(key.encode()).decode()}, headers=headers).status_code
 
 
 def restore(product: ClusterCli, hosts: list[LabHost], postgres: PatroniPair) -> None:

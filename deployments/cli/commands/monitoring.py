@@ -28,6 +28,7 @@ from deployments.cli.command_builder import (
     json_option,
 )
 from deployments.cli.output import print_report
+from tasks.base.config.clients import PROMETHEUS_COMMON_NAME
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.load import load_cluster
 from tasks.base.config.ownership import describe_foreign_control
@@ -40,10 +41,16 @@ from tasks.base.local.output_files import (
 )
 from tasks.base.output.blocks import Block, CommandLine, Text, Verbatim
 from tasks.base.output.report import RenderOnly, Report
+from tasks.data.clients.issued_certificates import (
+    describe_issued_certificate,
+    read_issued_certificates,
+    record_certificate,
+)
+from tasks.data.clients.metrics_access import check_certificate_can_be_exported
 from tasks.errors import InputError
 from tasks.machines.hosts.kinds.own_setup import MANAGED_FILE_HEADER
 from tasks.machines.pki.authority import load_ca
-from tasks.machines.pki.certificates import format_utc_minute, parse_pem_certificates
+from tasks.machines.pki.certificates import format_utc_minute, is_issued_by, parse_pem_certificates
 from tasks.machines.pki.client import check_client_cert_not_expired, ensure_client_certificate, prometheus_cert_spec
 from tasks.operations.monitoring.alertmanager import render_inhibit_rules
 from tasks.operations.monitoring.grafana import (
@@ -138,6 +145,7 @@ def run_monitoring(
     cluster = work_on_cluster(load_cluster(cluster_name).cluster)
     request = MonitoringExportRequest(target, directory, prometheus_url, release)
     directory = request.directory or Path(f"etcd-{cluster.name}")
+    check_certificate_can_be_exported(cluster)
     client_files = _load_client_files(cluster)
     files = _render_files(cluster, request, str(directory.resolve()), client_files)
     with suppress(OSError):  # first, so that no other user can create it after the check; writing reports an error
@@ -145,6 +153,8 @@ def run_monitoring(
     if not request.directory and (problem := describe_foreign_control(directory)):
         raise InputError(f"{directory} is not used, since {problem}", remedy="name a directory for the files")
     changed = write_changed_files(directory, files, _list_own_tls_files(cluster, directory, client_files))
+    if client_files and not cluster.client_certificate:
+        _record_exported_certificate(cluster, client_files)
     instructions = [
         *_render_instructions(request, directory.resolve()),
         *_render_client_instructions(cluster, request, directory.resolve(), client_files),
@@ -192,6 +202,13 @@ def _load_client_files(cluster: Cluster) -> dict[str, str]:
     client = ensure_client_certificate(cluster.pki, authority, now, prometheus_cert_spec(cluster.pki))
     pair = {"client.crt": client.cert.read_text(), "client.key": client.key.read_text()}
     return {"ca.crt": authority.cert_pem.decode(), **pair}
+
+
+def _record_exported_certificate(cluster: Cluster, client_files: Mapping[str, str]) -> None:
+    (certificate,) = parse_pem_certificates(client_files["client.crt"].encode())
+    ca = next(ca for ca in parse_pem_certificates(client_files["ca.crt"].encode()) if is_issued_by(certificate, [ca]))
+    record = describe_issued_certificate(PROMETHEUS_COMMON_NAME, "monitoring", cluster.pki.leaf_days, certificate, ca)
+    record_certificate(cluster, record, read_issued_certificates(cluster))
 
 
 def _get_scrape_interval(cluster: Cluster) -> str:
@@ -276,7 +293,8 @@ def _render_client_instructions(
     tls_dir = scrape_tls_dir_name(cluster)
     if tls_dir is None or not scrape_needs_client_certificate(cluster):
         return
-    yield Text(f"Warning: {SCRAPE_CERTIFICATE_WARNING}.", "warning")
+    if cluster.is_externally_managed:
+        yield Text(f"Warning: {SCRAPE_CERTIFICATE_WARNING}.", "warning")
     on_kubernetes = request.target == "prometheus-operator"
     if client_files:
         end = format_utc_minute(parse_pem_certificates(client_files["client.crt"].encode())[0].not_valid_after_utc)

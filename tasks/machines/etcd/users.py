@@ -10,6 +10,7 @@ from typing import Any, Literal, NamedTuple
 ROOT = "root"
 #: Values of ``authpb.Permission.Type``.
 READ, READ_WRITE = 0, 2
+MAX_PASSWORD_BYTES = 72  # bcrypt's limit
 
 #: How a user's password compares with an expected one. ``none``: it can log in only with a certificate.
 PasswordMatch = Literal["same", "other", "none"]

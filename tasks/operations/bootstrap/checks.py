@@ -6,16 +6,17 @@ from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 
 from tasks.base.findings import Finding
-from tasks.base.messages import Command, Message
+from tasks.base.messages import Command, Message, Options
 from tasks.base.overrides import Override
 from tasks.base.run import task
+from tasks.data.clients.live_users import is_auth_enabled
+from tasks.data.clients.metrics_access import check_prometheus_cannot_write
 from tasks.data.cluster.facts import add_lost_host_remedies, gather_all_facts
-from tasks.data.cluster.faults import (
-    find_silent_members,
-    is_member_list_unusable,
-)
+from tasks.data.cluster.faults import find_silent_members, is_member_list_unusable
 from tasks.data.cluster.inspect import check_not_running_elsewhere, refresh_state
 from tasks.data.cluster.state import ClusterState
+from tasks.data.kubernetes.api_server import find_failing_api_servers
+from tasks.data.kubernetes.certificates import find_outdated_control_planes
 from tasks.errors import EtcdFlowsError, HealthCheckFailed, MultipleErrors, Refused
 from tasks.health.advice.diagnoses import diagnose
 from tasks.health.advice.evidence import Evidence
@@ -27,6 +28,7 @@ from tasks.machines.pki.authority import load_ca_without_key
 from tasks.machines.plans.model import Plan
 from tasks.machines.preflight.run import check_preflight_passed, log_preflight_findings, run_preflight_checks
 from tasks.machines.timelines import rules
+from tasks.operations.shared_steps.users import UserPlan
 
 
 def check_bootstrap_can_help(state: ClusterState) -> None:
@@ -143,6 +145,32 @@ def run_preflight_for_plan(state: ClusterState, plan: Plan, waived_checks: Itera
     if findings:
         log_preflight_findings(state.cluster, findings)
     return findings
+
+
+def find_control_planes_to_restart(state: ClusterState) -> list[str]:
+    """With kubeadm, the hosts whose API server does not work, or whose certificates were renewed."""
+    failing_api_servers = find_failing_api_servers(state.cluster, state.facts, state.serving_members)
+    return sorted({*failing_api_servers, *find_outdated_control_planes(state.cluster, state.facts)})
+
+
+def check_metrics_are_safe(state: ClusterState) -> None:
+    """Refuse metrics over TLS if authentication stays off, unless the run is needed to repair a member."""
+    is_repair = state.current_timeline_number and len(state.views) < len(state.cluster.hosts)
+    if state.cluster.clients is None and not is_repair:
+        check_prometheus_cannot_write(state.cluster, is_auth_enabled=is_auth_enabled(state))
+
+
+def list_risks(state: ClusterState, plan: Plan, users: UserPlan) -> list[Refused]:
+    """Return the reasons to refuse a plan that is not confirmed."""
+    risks, confirm = list[Refused](), Options("--confirm", state.cluster.name)
+    if reverted := describe_reverted_settings(state, plan):
+        remedy = Message("get the current cluster file; or, to go back to these settings, run again with ", confirm)
+        risks.append(Refused(reverted, remedy=remedy))
+    if users.lockouts:
+        steps = "; ".join(step.summary for step in users.lockouts)
+        remedy = Message("see who is affected (", Options("--plan"), "), then run again with ", confirm)
+        risks.append(Refused(f"clients may lose access: this run would {steps}", remedy=remedy))
+    return risks
 
 
 def describe_reverted_settings(state: ClusterState, plan: Plan) -> str:

@@ -65,11 +65,6 @@ from tasks.operations.monitoring.programs import (
     program_release,
     program_settings,
 )
-from tasks.operations.monitoring.prometheus import (
-    SCRAPE_CERTIFICATE_WARNING,
-    scrape_needs_client_certificate,
-    scrape_tls_dir_name,
-)
 from tasks.operations.monitoring.shared_host import shared_host_conflict_notes, with_newest_program_versions
 from tasks.operations.monitoring.uninstall import plan_unused_grafana_removal
 from tasks.operations.monitoring.verification import VerifyAlertReceivers, VerifyScrapeTargets
@@ -150,8 +145,6 @@ def diff_monitoring_host(
     receiver_test = _plan_receiver_test(setup)
     needs_verification = any(starts) or receiver_test is not None
     conflict_notes = shared_host_conflict_notes(cluster, requested, setup.monitor, facts.parts)
-    has_certificate = scrape_tls_dir_name(cluster) and scrape_needs_client_certificate(cluster)
-    certificate_notes = [SCRAPE_CERTIFICATE_WARNING] if has_certificate else []
     return MonitoringChanges(
         cluster=cluster,
         accounts=tuple(_plan_accounts(setup)),
@@ -164,7 +157,7 @@ def diff_monitoring_host(
         scrape_verification=_plan_scrape_verification(setup) if needs_verification else None,
         grafana_verification=_plan_grafana_verification(setup) if needs_verification else None,
         receiver_test=receiver_test,
-        notes=(*certificate_notes, *conflict_notes, *_missing_alert_notes(setup)),
+        notes=(*conflict_notes, *_missing_alert_notes(setup)),
     )
 
 

@@ -94,7 +94,7 @@ def render_prometheus_files(cluster: Cluster) -> dict[str, str]:
     }
 
 
-#: etcd accepts any certificate of its CA on the client port, too.
+#: For an etcd that another tool has set up, which accepts any certificate of its CA on the client port, too.
 SCRAPE_CERTIFICATE_WARNING = (
     "with metrics over https, Prometheus has a certificate that can also read and write all keys, including "
     "Kubernetes' Secrets, unless etcd's authentication is enabled; it is safer to set monitoring.metrics.scheme: http, "

@@ -70,12 +70,18 @@ def select_newest_auth(on_members: Sequence[PreviousAuth], stored: PreviousAuth 
     return max(candidates, key=rank, default=None)
 
 
-def find_auth_loss(previous: PreviousAuth | None, source: RestoreSource) -> AuthLoss | None:
-    """Return what the restored data lacks; None if nothing, or if nothing is known about the previous status."""
+def find_auth_loss(
+    previous: PreviousAuth | None, source: RestoreSource, *, enables_auth: bool = False
+) -> AuthLoss | None:
+    """Return what the restored data lacks; None if nothing, or if nothing is known about the previous status.
+
+    Args:
+        enables_auth: Whether the restore enables authentication in any data, as it does for declared clients.
+    """
     if previous is None:
         return None
     if previous.status.is_enabled and not source.contents.auth_enabled:
-        return "turned-off"
+        return "reverted" if enables_auth else "turned-off"
     revision, restored_revision = previous.status.revision, source.contents.auth_revision
     if previous.status.is_enabled and not revision:
         return "unknown"

@@ -163,6 +163,8 @@ def snapshot_contents_notes(
     if changes.clear_alarms:
         alarms = "alarm is" if len(contents.alarms) == 1 else "alarms are"
         notes.append(f"the snapshot's {' and '.join(contents.alarms)} {alarms} cleared")
+    if cluster.clients is not None:  # see :mod:`.declared_users`
+        return tuple(notes)
     notes += _user_notes(data, contents, changes, previous_auth)
     if cluster.client_login and changes.password_admin:
         notes.append(describe_login_difference(contents, cluster.client_login))

@@ -14,12 +14,13 @@ import bcrypt
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.hosts import ClientLogin
+from tasks.base.config.secrets import Secret
 from tasks.data.snapshots.database.contents import DatabaseContents, PasswordUser
 from tasks.errors import Refused
 from tasks.machines.etcd.errors import ADD_LOGIN_REMEDY
+from tasks.machines.etcd.users import MAX_PASSWORD_BYTES
 from tasks.operations.restore.source import RestoreSource
 
-_MAX_PASSWORD_BYTES = 72  # bcrypt ignores the rest
 _SALT_BYTES = 16
 _SALT_PREFIX = b"$2a$10$"  # the variant of Go's bcrypt, and etcd's default --bcrypt-cost
 _TO_BCRYPT_ALPHABET = bytes.maketrans(
@@ -34,9 +35,12 @@ def plan_login_user(contents: DatabaseContents, login: ClientLogin) -> PasswordU
     Raises:
         InputError: The password can't be read.
     """
-    if not contents.auth_enabled or (login.user in contents.root_users and _has_password(contents, login)):
+    if not contents.auth_enabled:
         return None
-    return PasswordUser(login.user, bcrypt.hashpw(_read_password(login), _derive_salt(contents, login.user)))
+    password = login.read_password()
+    if login.user in contents.root_users and has_password(contents, login.user, password):
+        return None
+    return PasswordUser(login.user, hash_password(contents, login.user, password))
 
 
 def describe_login_difference(contents: DatabaseContents, login: ClientLogin) -> str:
@@ -46,7 +50,7 @@ def describe_login_difference(contents: DatabaseContents, login: ClientLogin) ->
             f"the snapshot has no user {login.user}, which client_login names: the restore adds it, with the role "
             f"root and the password in {login.password}. All other users and passwords will be those of the snapshot"
         )
-    if _has_password(contents, login):
+    if has_password(contents, login.user, login.read_password()):
         return (
             f"in the snapshot, the user {login.user} lacks the role root, which etcd-flows needs: the restore adds it"
         )
@@ -68,14 +72,16 @@ def missing_login_errors(cluster: Cluster, source: RestoreSource) -> tuple[Refus
     return (Refused(message, remedy=ADD_LOGIN_REMEDY),)
 
 
-def _read_password(login: ClientLogin) -> bytes:
-    return login.read_password().reveal().encode()[:_MAX_PASSWORD_BYTES]
+def hash_password(contents: DatabaseContents, user: str, password: Secret) -> bytes:
+    """Hash a password for a user of this data, as etcd does; the same each time."""
+    return bcrypt.hashpw(password.reveal().encode()[:MAX_PASSWORD_BYTES], _derive_salt(contents, user))
 
 
-def _has_password(contents: DatabaseContents, login: ClientLogin) -> bool:
-    password_hashes = {user.name: user.password_hash for user in contents.password_users}
+def has_password(contents: DatabaseContents, user: str, password: Secret) -> bool:
+    """Whether a user of this data has this password."""
+    password_hash = dict(contents.password_users).get(user, b"")
     try:
-        return bcrypt.checkpw(_read_password(login), password_hashes.get(login.user, b""))
+        return bcrypt.checkpw(password.reveal().encode()[:MAX_PASSWORD_BYTES], password_hash)
     except ValueError:  # the user has no password
         return False
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -10,6 +11,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.output.progress import emit
 from tasks.data.snapshots.segments.rebuild import write_edited_snapshot
 from tasks.operations.restore.contents import REVOKED_TTL_BY_LEASE_OPTION, is_near_quota, plan_database_changes
+from tasks.operations.restore.declared_users import RestoredUsers
 from tasks.operations.restore.source import RestoreSource
 
 
@@ -26,13 +28,20 @@ class SnapshotFile(NamedTuple):
 
 
 def prepare_snapshot_file(
-    cluster: Cluster, source: RestoreSource, leases: str, scratch: Path, *, names: Collection[str]
+    cluster: Cluster,
+    source: RestoreSource,
+    leases: str,
+    scratch: Path,
+    *,
+    names: Collection[str],
+    users: RestoredUsers | None = None,
 ) -> SnapshotFile:
     """Write the file, unless the source can be used as it is.
 
     Args:
         leases: Value of ``--leases``.
         names: Members of the restored cluster.
+        users: Those of the cluster file's ``clients``.
 
     Raises:
         SnapshotError: There is not enough disk space.
@@ -40,6 +49,8 @@ def prepare_snapshot_file(
     contents, compacted = source.contents, is_near_quota(cluster, source.bytes)
     ttl = REVOKED_TTL_BY_LEASE_OPTION[leases]
     changes = plan_database_changes(contents, ttl, names, compacted=compacted, login=cluster.client_login)
+    if users and cluster.clients is not None:  # they include ours
+        changes = replace(changes, admins=(), password_admin=None, buckets=users.buckets)
     if not changes:
         return SnapshotFile(
             source.path, source.sha256, source.bytes, source.has_checksum, contents.last_record, contents.keys

@@ -25,10 +25,9 @@ def read_back(manifest: dict[str, Any]) -> Any:
 
 def test_manifests_are_what_the_operator_expects(tmp_path: Path) -> None:
     file, out = tmp_path / "cluster.yaml", tmp_path / "out"
-    file.write_text(MINIMAL + "monitoring: {metrics: {scheme: https}, textfile_directory: /srv}\n")
+    file.write_text(MINIMAL + "clients: {}\nmonitoring: {metrics: {scheme: https}, textfile_directory: /srv}\n")
     result = invoke(["monitoring", str(file), str(out), "--for", "prometheus-operator"])
     assert result.exit_code == 0, result.output
-    assert "can also read and write all keys" in result.output
     manifests = list(yaml.safe_load_all((out / "etcd-prod-a.yaml").read_text()))
     assert [manifest["kind"] for manifest in manifests] == ["PrometheusRule", "ScrapeConfig", "ScrapeConfig"]
     for manifest in manifests:

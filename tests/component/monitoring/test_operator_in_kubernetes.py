@@ -61,9 +61,9 @@ def members(etcd_release_dir: Path) -> Iterator[LoopbackCluster]:
         content = yaml.safe_load(loopback_cluster.file.read_text())
         for number, host in enumerate(content["hosts"], 100):  # over TLS at an address of its own
             host["metrics_address"] = f"{host['address'].rpartition('.')[0]}.{number}"
-        content["monitoring"] = {"metrics": {"scheme": "https"}}
+        content |= {"monitoring": {"metrics": {"scheme": "https"}}, "clients": {}}
         loopback_cluster.file.write_text(yaml.safe_dump(content))
-        loopback_cluster.run("bootstrap-cluster")
+        loopback_cluster.run("bootstrap-cluster", "--confirm", "demo")
         yield loopback_cluster
 
 

@@ -195,7 +195,9 @@ def monitored_lab_cluster(lab: Lab, make_product: MakeProduct, hook: WebhookSink
         "alerts": {"patience": 0.03, "backup_age": "0.5m"},
         **keys,
     }
-    content = product.write_cluster_file(hosts, etcd={"quota": "16MiB"}, snapshots=product.snapshot_settings)
+    content = product.write_cluster_file(
+        hosts, etcd={"quota": "16MiB"}, snapshots=product.snapshot_settings, clients={}
+    )
     product.bootstrap()
     content["monitoring"] = monitoring
     product.write(content)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from flows.bootstrap_cluster import confirm_reverted_settings
+from flows.bootstrap_cluster import confirm_risks
 from flows.declarations.clusters import BootstrapCluster
 from tasks.errors import Refused
 from tasks.machines.install.host_steps import plan_config_rollback
@@ -31,7 +31,7 @@ class Team:
 
     def plan(self, settings: Settings, **options: Any) -> Plan:
         self.hosts.cluster = replace(self.first_file, etcd=self.first_file.etcd.replace(**settings))
-        return confirm_reverted_settings(self.hosts.inspect(), self.hosts.plan(), BootstrapCluster(**options))
+        return confirm_risks(self.hosts.inspect(), self.hosts.plan(), BootstrapCluster(**options))
 
     def apply(self, settings: Settings, **options: Any) -> None:
         for step in self.plan(settings, **options).steps:

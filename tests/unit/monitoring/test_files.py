@@ -23,7 +23,7 @@ from tests.support.cli.outputs import assert_matches_schema, invoke
 from tests.support.cli.subprocess_runner import CLI
 from tests.support.config.cluster_files import MINIMAL
 
-OVER_TLS = "monitoring: {metrics: {scheme: https}, runbooks: https://wiki.example.com/alerts}\n"
+OVER_TLS = "clients: {}\nmonitoring: {metrics: {scheme: https}, runbooks: https://wiki.example.com/alerts}\n"
 
 
 def run(tmp_path: Path, text: str, *words: str) -> Result:

@@ -27,7 +27,6 @@ from tasks.operations.monitoring.files import (
     plan_prometheus_client_cert,
     render_program_files,
 )
-from tasks.operations.monitoring.plan import diff_monitoring_host
 from tasks.operations.monitoring.programs import ALERTMANAGER, PROMETHEUS, program_arguments
 from tasks.operations.monitoring.rules import build_alert_rule_groups
 from tasks.operations.monitoring.verification import VerifyAlertReceivers
@@ -332,8 +331,6 @@ def test_prometheus_gets_its_own_client_certificate_and_a_half_written_one_is_re
         assert (next_step is None) == (written_count == len(written)), file.path
     key = "/etc/prometheus/clusters/etcd-prod-a.tls/client.key"
     assert (host.files[key].mode, host.files[key].group) == (0o640, "prometheus")
-    changes = diff_monitoring_host(monitored_cluster, host.facts(monitored_cluster), make_secrets(), authority)
-    assert "can also read and write all keys" in changes.notes[0]
 
 
 def test_without_a_monitoring_host_there_is_nothing_to_plan() -> None:

@@ -17,7 +17,7 @@ import hashlib
 import re
 import shutil
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal, NamedTuple, get_args
@@ -25,7 +25,7 @@ from typing import Literal, NamedTuple, get_args
 from tasks.base.messages import Message, Options
 from tasks.base.output.progress import report_if_slow
 from tasks.base.output.units import format_size
-from tasks.data.snapshots.database.bolt_file import PAGE_SIZES, BoltEditor, BoltFile
+from tasks.data.snapshots.database.bolt_file import PAGE_SIZES, BoltEditor, BoltFile, BoltItem
 from tasks.data.snapshots.database.messages import AlarmMember, KeyValue, Lease, User, UserOptions, parse_message
 from tasks.data.snapshots.database.protobuf import read_varint
 from tasks.errors import SnapshotError
@@ -151,6 +151,7 @@ class DatabaseEdits:
     drop_history: bool = False
     admins: tuple[str, ...] = ()  # users that get the role root and no password: they log in with their certificates
     password_admin: PasswordUser | None = field(default=None, repr=False)  # gets the role root and this password
+    buckets: Mapping[bytes, list[BoltItem]] = field(default_factory=dict, repr=False)  # to replace, with sorted items
 
     def __bool__(self) -> bool:
         return self != DatabaseEdits(revision=self.revision)
@@ -275,6 +276,8 @@ def edit_database(path: Path, edits: DatabaseEdits) -> None:
             editor.replace(b"auth", auth)
         if admins:
             editor.replace(b"authUsers", sorted((users | admins).items()))
+        for bucket, items in edits.buckets.items():
+            editor.replace(bucket, items)
         if edits.clear_alarms:
             editor.replace(b"alarm", [])
         if revoked:

@@ -1,0 +1,236 @@
+"""The users and roles that a cluster file with ``clients`` asks for, and how a cluster differs from them.
+
+Each client has a role of its own, with its permissions. A user that etcd-flows has created also has
+:data:`CREATED_ROLE`, which grants nothing: only such a user is ever removed. So etcd itself has the record of what is
+ours, and a restore keeps that record consistent with the users.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
+
+from tasks.base.config.clients import API_SERVER_CLIENT, ClientSettings
+from tasks.base.config.cluster import Cluster, Host
+from tasks.base.config.etcd import API_SERVER_CN_SUFFIX, ETCDCTL_CN_SUFFIX, OPERATOR_COMMON_NAME, build_common_name
+from tasks.base.config.secrets import Secret, resolve_secret
+from tasks.errors import InputError
+from tasks.machines.etcd.key_ranges import prefix_range_end
+from tasks.machines.etcd.users import MAX_PASSWORD_BYTES, READ, READ_WRITE, ROOT, AuthSetup, PasswordMatch, Permission
+from tasks.machines.hosts.facts import HostFacts
+from tasks.machines.pki.certificates import certificate_common_name, parse_pem_certificates
+from tasks.machines.pki.renewal import host_cert_path
+
+CREATED_ROLE = "etcd-flows/created"
+_CLIENT_ROLE_PREFIX = "etcd-flows/client/"
+#: The common name of the certificate that kubeadm gives its API servers, which keep it when a cluster is adopted.
+_KUBEADM_API_SERVER = "kube-apiserver-etcd-client"
+
+
+class DeclaredUser(NamedTuple):
+    """A user that has to exist.
+
+    Args:
+        client: The name of its entry in ``clients``. Empty for a user of etcd-flows, which may have further roles.
+        read_password: None if it logs in with a certificate.
+    """
+
+    roles: frozenset[str]
+    client: str = ""
+    read_password: Callable[[], Secret] | None = None
+
+
+_OWN_USER = DeclaredUser(frozenset({ROOT}))
+
+
+def client_role(client: str) -> str:
+    """The name of a client's role."""
+    return _CLIENT_ROLE_PREFIX + client
+
+
+def declare_users(cluster: Cluster, facts: Mapping[str, HostFacts]) -> dict[str, DeclaredUser]:
+    """Return all users by name: those of etcd-flows, and those of the clients."""
+    users = {ROOT: _OWN_USER, OPERATOR_COMMON_NAME: _OWN_USER}
+    if cluster.client_certificate and cluster.client_certificate.cert:
+        with suppress(OSError):  # then no flow logs in with it
+            users |= dict.fromkeys(_read_common_names(cluster.client_certificate.cert.read_bytes()), _OWN_USER)
+    for host in cluster.hosts:
+        users |= declare_host_users(cluster, host, facts.get(host.name))
+    if login := cluster.client_login:
+        users[login.user] = _OWN_USER._replace(read_password=login.read_password)
+    for name, client in (cluster.clients or {}).items():
+        read_password = partial(resolve_secret, client.password) if client.password else None
+        users[name] = _declare_client_user(name, client)._replace(read_password=read_password)
+        if name == API_SERVER_CLIENT:
+            users[_KUBEADM_API_SERVER] = _declare_client_user(name, client)
+    return users
+
+
+def declare_host_users(cluster: Cluster, host: Host, facts: HostFacts | None) -> dict[str, DeclaredUser]:
+    """Return the users of the certificates on a member's host: that of etcdctl, and that for an API server."""
+    users = dict.fromkeys(_list_host_common_names(host, facts, "etcdctl-etcd-client", ETCDCTL_CN_SUFFIX), _OWN_USER)
+    if client := (cluster.clients or {}).get(API_SERVER_CLIENT):
+        names = _list_host_common_names(host, facts, "apiserver-etcd-client", API_SERVER_CN_SUFFIX)
+        users = dict.fromkeys(names, _declare_client_user(API_SERVER_CLIENT, client)) | users
+    return users
+
+
+def _list_host_common_names(host: Host, facts: HostFacts | None, cert_name: str, suffix: str) -> list[str]:
+    """The common name that a certificate gets from us, and its current one, which another tool may have set."""
+    current_names = _read_common_names(facts.file(host_cert_path(host, cert_name)).content or b"") if facts else []
+    return list(dict.fromkeys([build_common_name(host.name, suffix), *current_names]))
+
+
+def _read_common_names(pem: bytes) -> list[str]:
+    try:
+        name = certificate_common_name(parse_pem_certificates(pem)[0])
+    except ValueError:
+        return []
+    return [name] if name else []
+
+
+def _declare_client_user(name: str, client: ClientSettings) -> DeclaredUser:
+    return DeclaredUser(frozenset({client_role(name), ROOT} if client.admin else {client_role(name)}), name)
+
+
+def _list_permissions(client: ClientSettings) -> frozenset[Permission]:
+    kind, prefixes = READ if client.read_only else READ_WRITE, (prefix.encode() for prefix in client.prefixes)
+    return frozenset(Permission(prefix, prefix_range_end(prefix), kind) for prefix in prefixes)
+
+
+class Passwords(NamedTuple):
+    """The passwords that can be read, and the errors of the others; both by user."""
+
+    values: dict[str, Secret]
+    errors: dict[str, InputError]
+
+
+def read_passwords(users: Mapping[str, DeclaredUser]) -> Passwords:
+    """Read the password of each user that has one."""
+    passwords = Passwords({}, {})
+    for name, user in users.items():
+        if user.read_password is None:
+            continue
+        try:
+            password = user.read_password()
+            if len(password.reveal().encode(errors="surrogateescape")) > MAX_PASSWORD_BYTES:
+                message = f"the password of {name} is longer than the {MAX_PASSWORD_BYTES} bytes that etcd accepts"
+                raise InputError(message, remedy="choose a shorter one")
+            passwords.values[name] = password
+        except InputError as error:
+            passwords.errors[name] = error
+    return passwords
+
+
+@dataclass(frozen=True)
+class UserChanges:
+    """The users and roles as they are, and as they have to be.
+
+    Args:
+        wrong_passwords: The existing users whose password has to change, and what they have now.
+    """
+
+    declared: Mapping[str, DeclaredUser]
+    passwords: Passwords
+    current: AuthSetup
+    target: AuthSetup
+    wrong_passwords: Mapping[str, PasswordMatch]
+
+    @property
+    def enables_auth(self) -> bool:
+        """Whether authentication is still off."""
+        return not self.current.is_enabled
+
+    @property
+    def foreign_users(self) -> list[str]:
+        """The users that are neither in the cluster file, nor were created by etcd-flows."""
+        users = self.target.users
+        return sorted(name for name in users.keys() - self.declared.keys() if CREATED_ROLE not in users[name])
+
+    @property
+    def changed_users(self) -> list[str]:
+        """The users that are created or removed, or whose roles, permissions or password change."""
+        names = dict.fromkeys([*self.target.users, *self.current.users])
+        return [name for name in names if name in self.wrong_passwords or self._has_other_roles(name)]
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the cluster matches its file."""
+        return self.current == self.target and not self.wrong_passwords
+
+    def takes_access_from(self, name: str) -> bool:
+        """Whether a client that now works as this user may be refused afterwards."""
+        roles = self.current.users.get(name, frozenset())
+        if not self.current.is_enabled or not roles:
+            return False
+        if name not in self.target.users:  # a host that has left the cluster has no use for its etcdctl
+            return roles != {CREATED_ROLE, ROOT}
+        if self.wrong_passwords.get(name, "none") != "none":
+            return True
+        if ROOT in self.target.users[name]:
+            return False
+        granted = _collect_permissions(self.target, name)
+        return ROOT in roles or not all(_is_covered(old, granted) for old in _collect_permissions(self.current, name))
+
+    def _has_other_roles(self, name: str) -> bool:
+        if self.current.users.get(name) != self.target.users.get(name):
+            return True
+        return _collect_permissions(self.current, name) != _collect_permissions(self.target, name)
+
+
+def _collect_permissions(setup: AuthSetup, user: str) -> set[Permission]:
+    return {permission for role in setup.users.get(user, ()) for permission in setup.roles.get(role, ())}
+
+
+def _is_covered(old: Permission, granted: Collection[Permission]) -> bool:
+    if old.range_end == b"\0":  # no end
+        return old in granted
+    last_key = old.range_end or old.key + b"\0"
+    return any(
+        new.key <= old.key and last_key <= new.range_end and new.kind in (old.kind, READ_WRITE) for new in granted
+    )
+
+
+def diff_users(
+    cluster: Cluster,
+    facts: Mapping[str, HostFacts],
+    current: AuthSetup,
+    match_password: Callable[[str, Secret | None], PasswordMatch],
+    *,
+    keeps_host_users: bool = False,
+) -> UserChanges:
+    """Compare users and roles with the cluster file. A password that can't be read is not compared.
+
+    Args:
+        match_password: Compares the password of an existing user with one; with None, it only says if there is one.
+        keeps_host_users: Whether to remove only the users of clients that have left the file, and none of a host.
+    """
+    declared = declare_users(cluster, facts)
+    passwords = read_passwords(declared)
+    roles = {name: granted for name, granted in current.roles.items() if not name.startswith(_CLIENT_ROLE_PREFIX)}
+    roles |= {client_role(name): _list_permissions(client) for name, client in (cluster.clients or {}).items()}
+    roles = {ROOT: frozenset[Permission](), CREATED_ROLE: frozenset[Permission](), **roles}
+    users = dict(_list_kept_users(current, {*roles}, keeps_host_users=keeps_host_users))
+    wrong_passwords = dict[str, PasswordMatch]()
+    for name, user in declared.items():
+        if name not in current.users:
+            users[name] = user.roles | {CREATED_ROLE}
+            continue
+        users[name] = user.roles | (current.users[name] & {CREATED_ROLE} if user.client else current.users[name])
+        if (user.client or user.read_password) and name not in passwords.errors:
+            match = match_password(name, passwords.values.get(name))
+            if match != ("same" if user.read_password else "none"):
+                wrong_passwords[name] = match
+    return UserChanges(declared, passwords, current, AuthSetup(True, users, roles), wrong_passwords)
+
+
+def _list_kept_users(
+    current: AuthSetup, kept_roles: set[str], *, keeps_host_users: bool
+) -> Iterator[tuple[str, frozenset[str]]]:
+    """Yield the users that stay even if they are not declared, with the roles that they keep."""
+    for name, roles in current.users.items():
+        if CREATED_ROLE not in roles or (keeps_host_users and roles <= kept_roles):
+            yield name, roles & kept_roles

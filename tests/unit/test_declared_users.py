@@ -1,0 +1,65 @@
+"""Which changes of ``clients`` take access away, and what a cluster file may declare."""
+
+from __future__ import annotations
+
+import pytest
+
+from tasks.base.config.load import ClusterFileError
+from tasks.data.clients.declared_users import UserChanges, diff_users
+from tasks.machines.etcd.users import AuthSetup, list_auth_requests
+from tests.support.config.cluster_files import MINIMAL, load_cluster_text
+
+
+def diff(clients: str, current: AuthSetup) -> UserChanges:
+    return diff_users(load_cluster_text(f"{MINIMAL}clients: {{{clients}}}\n"), {}, current, lambda *_: "none")
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "takes_access"),
+    [
+        ("", "a: {admin: true}", False),
+        ("a: {prefixes: [/a/]}", "a: {prefixes: [/a/, /b/]}", False),
+        ("a: {prefixes: [/a/b/]}", "a: {prefixes: [/a/]}", False),
+        ("a: {prefixes: [/a/], read_only: true}", "a: {prefixes: [/a/]}", False),
+        ("a: {prefixes: [/a/]}", "a: {admin: true}", False),
+        ("a: {prefixes: [/a/]}", "a: {prefixes: [/a/b/]}", True),
+        ("a: {prefixes: [/a/]}", "a: {prefixes: [/a/], read_only: true}", True),
+        ("a: {admin: true}", "a: {prefixes: [/]}", True),
+        ("a: {admin: true}", "", True),
+    ],
+)
+def test_only_a_change_that_narrows_access_needs_a_confirmation(before: str, after: str, takes_access: bool) -> None:
+    changes = diff(after, diff(before, AuthSetup()).target)
+    assert (changes.changed_users, changes.takes_access_from("a")) == (["a"], takes_access)
+    assert diff(after, changes.target).is_empty
+
+
+def test_a_user_that_was_made_by_hand_stays_when_its_client_leaves_the_file() -> None:
+    by_hand = AuthSetup(users={"a": frozenset(), "b": frozenset({"mine"})}, roles={"mine": frozenset()})
+    changes = diff("", diff("a: {prefixes: [/a/]}", by_hand).target)
+    assert (changes.foreign_users, changes.target.users["b"]) == (["a", "b"], {"mine"})
+
+
+def test_authentication_is_enabled_last() -> None:
+    changes = diff("a: {prefixes: [/a/]}", AuthSetup())
+    assert [*list_auth_requests(changes.current, changes.target, ())][-1].method == "AuthEnable"
+
+
+@pytest.mark.parametrize(
+    ("rest", "message"),
+    [
+        ("clients: {a: {}}", "may use no keys"),
+        ("clients: {a: {prefixes: ['']}}", "a prefix is"),
+        ("clients: {a: {prefixes: [/a/*]}}", "a prefix is"),
+        ("clients: {a: {prefix: [/a/]}}", "did you mean `prefixes`"),
+        ("clients: {a: {admin: true, read_only: true}}", "can't limit an admin"),
+        ("clients: {a: {admin: true, password: hunter2}}", "env:NAME"),
+        ("clients: {prometheus: {admin: true}}", "uses this name"),
+        ("clients: {kube-apiserver: {prefixes: [/registry/]}}", "compacts"),
+        ("clients: {}\netcd: {existing: etcd.service}", "another tool"),
+    ],
+)
+def test_a_client_that_would_not_get_what_it_says_is_refused(rest: str, message: str) -> None:
+    with pytest.raises(ClusterFileError) as caught:
+        load_cluster_text(f"{MINIMAL}{rest}\n")
+    assert message in "\n".join(map(str, caught.value.problems))
