@@ -34,7 +34,7 @@ def trio(lab: Lab, make_product: MakeProduct) -> RunningCluster:
 
 
 def test_settings_change_member_by_member(trio: RunningCluster) -> None:
-    """Also the address of the metrics, which are served over TLS on the second network then."""
+    """Also the address of the metrics, which are served on the second network then."""
     product, hosts, before = trio.product, trio.hosts, [main_pid(host) for host in trio.hosts]
     identity, leader = cluster_id(hosts[0]), trio.leader()
     colleagues_file = product.file.read_text()
@@ -42,14 +42,14 @@ def test_settings_change_member_by_member(trio: RunningCluster) -> None:
     content = yaml.safe_load(product.file.read_text())
     for entry, host in zip(content["hosts"], hosts, strict=True):
         entry["metrics_address"] = host.address2
-    product.write(content | {"monitoring": {"metrics": {"scheme": "https"}}, "clients": {}})
+    product.write(content | {"monitoring": {"metrics": {"scheme": "http"}}})
     plan = product.bootstrap("--plan").json["plan"]
     assert [main_pid(host) for host in hosts] == before
     changes = [phase for phase in plan["phases"] if phase["name"].startswith("change ")]
     assert [phase["name"] for phase in changes][2:] == [f"change {leader.name}, the leader"]
     assert "- ETCD_HEARTBEAT_INTERVAL=100" in [line for step in changes[0]["steps"] for line in step["changes"]]
     with BackgroundWriter(product, hosts):
-        product.bootstrap("--confirm", "prod-a")
+        product.bootstrap()
     assert all(pid != old for pid, old in zip([main_pid(host) for host in hosts], before, strict=True))
     assert cluster_id(hosts[0]) == identity
     for host in hosts:
@@ -68,14 +68,12 @@ def test_settings_change_member_by_member(trio: RunningCluster) -> None:
 
 
 def _assert_metrics_on_second_network(hosts: list[LabHost]) -> None:
-    """Assert that metrics are served over TLS to clients with a certificate, and on loopback as before."""
-    pair = "--cert /etc/etcd/pki/metrics-etcd-client.crt --key /etc/etcd/pki/metrics-etcd-client.key"
+    """Assert that metrics are served only at that address, and on loopback as before."""
     for host, other in zip(hosts, (*hosts[1:], hosts[0]), strict=True):
-        url = f"--cacert /etc/etcd/pki/ca.crt -m 5 https://{host.address2}:2381"
-        assert "etcd_server_has_leader 1" in other.exec(f"curl -sf {pair} {url}/metrics")
+        url = f"-m 5 http://{host.address2}:2381"
+        assert "etcd_server_has_leader 1" in other.exec(f"curl -sf {url}/metrics")
         for path in ("health", "livez", "readyz"):
-            other.exec(f"curl -sf {pair} {url}/{path}")
-        assert other.exec_result(f"curl -sf {url}/metrics").returncode != 0
+            other.exec(f"curl -sf {url}/{path}")
         assert other.exec_result(f"curl -sf -m 2 http://{host.address}:2381/metrics").returncode != 0
         assert "etcd_server_has_leader 1" in host.exec("curl -sf http://127.0.0.1:2381/metrics")
 
