@@ -9,7 +9,6 @@ from functools import partial
 from tasks.base.config.cluster import Cluster, Host
 from tasks.base.messages import Message
 from tasks.base.output.progress import emit
-from tasks.base.run import warn_once
 from tasks.errors import EtcdFlowsError, raise_if_errors
 from tasks.machines.etcd.members import lost_member_remedy
 from tasks.machines.hosts.facts import HostFacts
@@ -23,8 +22,13 @@ from tasks.machines.install.identity import same_machine_errors
 from tasks.machines.parallel import ErrorsByHost, in_thread, run_on_hosts
 from tasks.machines.pki import renewal
 from tasks.machines.ssh.shell import open_shell
-from tasks.machines.timelines.host_timelines import claimed_timelines, confirm_records, find_majority_timeline
-from tasks.machines.timelines.record import Timeline, has_newer_format
+from tasks.machines.timelines.host_timelines import (
+    check_record_formats,
+    claimed_timelines,
+    confirm_records,
+    find_majority_timeline,
+)
+from tasks.machines.timelines.record import Timeline
 
 
 def gather_all_facts(cluster: Cluster) -> dict[str, HostFacts]:
@@ -36,7 +40,7 @@ def gather_all_facts(cluster: Cluster) -> dict[str, HostFacts]:
     facts = run_on_hosts(
         cluster.hosts, lambda host: gather_host_facts.submit(host, member_fact_query(cluster, host))
     ).require_all("checking the hosts")
-    _warn_of_newer_records(facts)
+    check_record_formats(facts, cluster.quorum)
     return confirm_records(facts, cluster.quorum)
 
 
@@ -45,16 +49,8 @@ def gather_reachable_facts(cluster: Cluster) -> tuple[dict[str, HostFacts], Erro
     facts, errors = run_on_hosts(
         cluster.hosts, lambda host: gather_host_facts.submit(host, member_fact_query(cluster, host))
     )
-    _warn_of_newer_records(facts)
+    check_record_formats(facts, cluster.quorum)
     return confirm_records(facts, cluster.quorum), errors
-
-
-def _warn_of_newer_records(facts: Mapping[str, HostFacts]) -> None:
-    for name, host_facts in facts.items():
-        if any(has_newer_format(directory.record) for directory in host_facts.data_dir.all):
-            warn_once(
-                f"{name} has data whose timeline only a newer release can read: upgrade etcd-flows on this machine"
-            )
 
 
 def gather_certificate_facts(cluster: Cluster) -> dict[str, HostFacts]:
@@ -121,8 +117,12 @@ def read_recorded_timelines(cluster: Cluster, hosts: Iterable[Host]) -> list[Tim
     """The timelines of all data directories on those of the hosts that respond, also of prepared ones.
 
     Unconfirmed records are included, so this may only be used to keep data.
+
+    Raises:
+        Refused: A record has a newer format, so it is unknown what has to be kept.
     """
     facts, _ = run_on_hosts(hosts, in_thread(partial(_read_data_facts, cluster)))
+    check_record_formats(facts, cluster.quorum)
     return [timeline for host_facts in facts.values() for timeline in claimed_timelines(host_facts)]
 
 

@@ -20,7 +20,7 @@ from tasks.machines.hosts.gather import build_facts_script, parse_host_facts
 from tasks.machines.hosts.lock import ClusterLock, acquire_cluster_lock, new_lock_owner
 from tasks.machines.parallel import ErrorsByHost
 from tasks.machines.ssh.shell import ScriptOutput
-from tasks.machines.timelines.host_timelines import confirm_records
+from tasks.machines.timelines.host_timelines import check_record_formats, confirm_records
 
 Facts = TypeVar("Facts")
 
@@ -59,6 +59,7 @@ def cluster_lock(
     scripts = {name: build_facts_script(query) for name, query in queries.items()}
     with host_lock(cluster.hosts, cluster.name, flow, scripts, min_hosts, errors) as (lock, outputs):
         facts = {name: parse_host_facts(queries[name], output.stdout) for name, output in outputs.items()}
+        check_record_formats(facts, cluster.quorum)
         yield Locked(lock, confirm_records(facts, cluster.quorum))
 
 

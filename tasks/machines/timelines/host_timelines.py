@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
+from importlib.metadata import version as installed_version
 
 from tasks.base.config.cluster import Cluster
+from tasks.errors import Refused
 from tasks.machines.hosts.facts import DataDir, HostFacts
-from tasks.machines.timelines.record import StateFile, Timeline, parse_state_file, parse_timeline
+from tasks.machines.timelines.record import StateFile, Timeline, has_newer_format, parse_state_file, parse_timeline
 
 
 def get_state_file(facts: HostFacts) -> StateFile | None:
@@ -19,6 +21,26 @@ def get_state_file(facts: HostFacts) -> StateFile | None:
 def get_data_dir_timeline(directory: DataDir | None) -> Timeline | None:
     """The timeline of a data directory; None if that is unknown."""
     return parse_timeline(directory.record) if directory and directory.record else None
+
+
+def check_record_formats(facts: Mapping[str, HostFacts], quorum: int) -> None:
+    """Refuse hosts with a record of a newer format: without its timeline, their data might seem old, or foreign.
+
+    As with any record, one that only etcd's user vouches for counts only on a majority of the hosts.
+
+    Raises:
+        Refused: This release is too old for them.
+    """
+    directories = [(name, directory) for name, host_facts in facts.items() for directory in host_facts.data_dir.all]
+    confirmed = {name for name, directory in directories if has_newer_format(directory.record)}
+    claimed = {name for name, directory in directories if has_newer_format(directory.unconfirmed_record)}
+    if confirmed or len(claimed) >= quorum:
+        raise Refused(
+            f"a newer release has written the timeline of the data on {', '.join(sorted(confirmed | claimed))}: "
+            f"etcd-flows {installed_version('etcd-flows')} is too old to read it",
+            state="no data is changed or removed; backups are still taken",
+            remedy="upgrade etcd-flows on this machine",
+        )
 
 
 def confirm_records(facts: Mapping[str, HostFacts], quorum: int) -> dict[str, HostFacts]:

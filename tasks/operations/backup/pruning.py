@@ -101,7 +101,12 @@ def review_stores(
     is_left_to_schedule = is_manual and any(has_recent_scheduled_backup(review) for review in store_reviews)
     if not named_ids and not is_left_to_schedule and plan_prune(cluster.name, store_reviews).steps:
         # Nothing is removed on the word of a cache, or of an earlier listing: what is kept has to be there now.
-        store_reviews, errors = decide(*_read_catalogs(cluster, stores, use_cache=False), read_timelines())
+        try:
+            timelines = read_timelines()
+        except Refused as refusal:
+            store_reviews, errors = (), dict.fromkeys(stores, refusal)
+        else:
+            store_reviews, errors = decide(*_read_catalogs(cluster, stores, use_cache=False), timelines)
     paused = list_withheld_stores(cluster, (review.catalog for review in store_reviews))
     for name in paused.keys() & {review.store for review in store_reviews}:
         emit("warning", Message(f"{name}: retention is paused: ", paused[name].message))
