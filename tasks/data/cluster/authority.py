@@ -10,9 +10,9 @@ from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.progress import emit
 from tasks.data.snapshots.bundle.newer_backups import newer_bundle_errors
 from tasks.data.snapshots.bundle.recovery_bundle import open_intact_bundle
-from tasks.data.snapshots.catalog import Catalog, CatalogEntry, SnapshotRepository, open_repository
-from tasks.data.snapshots.format.age_keys import find_decryption_keys
-from tasks.data.snapshots.format.signing import load_or_create_signing_key
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry, SnapshotRepository, open_repository, read_repository
+from tasks.data.snapshots.format.age_keys import DecryptionKeys, find_decryption_keys
+from tasks.data.snapshots.format.signing import load_or_create_signing_key, load_trusted_public_keys
 from tasks.errors import EtcdFlowsError, StoreUnavailable
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.pki.authority import (
@@ -67,7 +67,9 @@ def _import_ca_from_bundle(cluster: Cluster, facts: Mapping[str, HostFacts], sto
     may_lose_ca = not fingerprints and owner.snapshots.encryption.enabled
     if not owner.snapshots.stores or (keys is None and not may_lose_ca):
         return
-    with open_repository(owner, store) as repository:
+    with open_repository(owner, store, only_latest=True) as repository:
+        if not _has_ca_in_newest_backups(repository, keys, fingerprints):
+            repository = read_repository(owner, repository.stores, load_trusted_public_keys(owner))
         snapshots = list_snapshots_with_ca(repository.catalogs, fingerprints)
         if not snapshots:
             return
@@ -88,6 +90,21 @@ def _import_ca_from_bundle(cluster: Cluster, facts: Mapping[str, HostFacts], sto
             Command("rotate-ca", "--stage", "trust", "--plan"),
         )
         emit("warning", Message("the CA may be outdated (", doubt, "): ", consequence))
+
+
+def _has_ca_in_newest_backups(
+    repository: SnapshotRepository, keys: DecryptionKeys | None, fingerprints: Collection[str]
+) -> bool:
+    """Whether the newest backup of each store has one of these CAs, in a bundle that opens."""
+    with_ca = list_snapshots_with_ca(repository.catalogs, fingerprints)
+    for newest in (catalog.newest_backup for catalog in repository.catalogs):
+        if newest is None or newest not in with_ca:
+            return False
+        try:
+            open_intact_bundle(repository, keys, [newest])
+        except EtcdFlowsError:
+            return False
+    return True
 
 
 def _describe_later_backups(repository: SnapshotRepository, snapshot: CatalogEntry) -> Wording:

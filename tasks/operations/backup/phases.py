@@ -24,7 +24,7 @@ from tasks.data.copies.latest import find_snapshot
 from tasks.data.copies.missing_data import build_confirmation_command
 from tasks.data.snapshots.capture.member import SnapshotCapture, get_capture_method, open_snapshot_capture
 from tasks.data.snapshots.capture.upload import CompletedBackup, StoredSnapshot, build_backup_request, capture_to_stores
-from tasks.data.snapshots.catalog import read_catalog
+from tasks.data.snapshots.catalog import Catalog, read_catalog
 from tasks.data.snapshots.format.age_keys import load_decryption_keys, load_recipients
 from tasks.data.snapshots.format.manifest import Manifest, SnapshotKind
 from tasks.data.snapshots.format.marks import VerificationLevel
@@ -97,6 +97,15 @@ class Backup:
     def stores_with_snapshot(self) -> dict[str, SnapshotStore]:
         """The stores that have the new snapshot, by name."""
         return {name: self.stores[name] for name in self.snapshot.manifests}
+
+    @property
+    def current_catalogs(self) -> list[Catalog]:
+        """The catalogs that retention has read, of the stores from which it had nothing to remove."""
+        review = self.prune_review
+        if review is None:
+            return []
+        pruned_stores = set() if review.is_left_to_schedule else {step.host for step in review.plan.steps}
+        return [reviewed.catalog for reviewed in review.store_reviews if reviewed.store not in pruned_stores]
 
     @property
     def level(self) -> VerificationLevel:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from datetime import UTC, datetime
 
@@ -10,9 +10,10 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message, Wording
 from tasks.base.output.progress import emit
 from tasks.data.cluster.facts import gather_certificate_facts
-from tasks.data.snapshots.catalog import open_repository, read_repository
+from tasks.data.snapshots.catalog import Catalog, read_repository
 from tasks.data.snapshots.format.signing import load_trusted_public_keys
 from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.errors import EtcdFlowsError
 from tasks.machines.pki.renewal import member_cert_expiries
 from tasks.operations.monitoring.flow_metrics import (
@@ -30,12 +31,14 @@ def publish_metrics(
     cluster: Cluster,
     *updates: MetricUpdate,
     stores: Mapping[str, SnapshotStore] | None = None,
+    known_catalogs: Sequence[Catalog] = (),
     read_stores: bool = True,
 ) -> Wording:
     """Publish metrics for Prometheus, if the cluster file says where.
 
     Args:
         stores: The stores by name, if the caller has opened them already.
+        known_catalogs: Current catalogs of some of them, which are then not read again.
         read_stores: Whether to read the stores. Metrics about backups are based on what the stores list
             (design.md#backup-age).
 
@@ -47,7 +50,7 @@ def publish_metrics(
     try:
         all_updates = [*updates, configured_limit_metrics(cluster, datetime.now(UTC))]
         if read_stores and cluster.snapshots.stores:
-            all_updates += _read_store_metrics(cluster, stores)
+            all_updates += _read_store_metrics(cluster, stores, known_catalogs)
         publish_metric_updates(cluster, all_updates, lambda text: emit("warning", text))
     except Exception as error:  # noqa: BLE001 - metrics must never fail a backup
         reason = error.message if isinstance(error, EtcdFlowsError) else f"{type(error).__name__}: {error}"
@@ -79,15 +82,14 @@ def publish_host_metrics(cluster: Cluster, names: Collection[str]) -> None:
     publish_metrics(cluster, *updates, read_stores=False)
 
 
-def _read_store_metrics(cluster: Cluster, stores: Mapping[str, SnapshotStore] | None) -> Iterator[MetricUpdate]:
+def _read_store_metrics(
+    cluster: Cluster, stores: Mapping[str, SnapshotStore] | None, known_catalogs: Sequence[Catalog]
+) -> Iterator[MetricUpdate]:
     """Metrics about all stores, and about the last recorded drill."""
     try:
-        with (
-            nullcontext(read_repository(cluster, stores, load_trusted_public_keys(cluster)))
-            if stores
-            else open_repository(cluster) as repository
-        ):
-            now = datetime.now(UTC)
+        with nullcontext(stores) if stores else open_cluster_stores(cluster) as opened:
+            repository = read_repository(cluster, opened, load_trusted_public_keys(cluster), known=known_catalogs)
+        now = datetime.now(UTC)
     except EtcdFlowsError as error:
         emit("warning", Message("no metrics about the stores: ", error.message))
         yield from (unreadable_store_metrics(store.name) for store in cluster.snapshots.stores)

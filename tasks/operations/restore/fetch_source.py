@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Collection, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from itertools import chain
@@ -92,10 +92,24 @@ def fetch_source(
         source_file = path if is_packed_file(path) else _copy_named_file(path, scratch)  # unpacking copies it, too
         plain_file = unpack_snapshot_file(source_file, scratch, cluster).replace(scratch / path.name)
         return add_store_contents(cluster, read_source_file(cluster, plain_file))
-    with open_repository_with_pending_changes(cluster, choice.store) as repository:
-        repository.check_any_store_readable()
-        repository, entry = _select_snapshot(repository, choice, accept, uuid)
-        return _fetch_any_copy(repository, entry, choice, scratch, marks_damage=marks_damage)
+    only_latest = choice.snapshot in ("", "latest")
+    with open_repository_with_pending_changes(cluster, choice.store, only_latest=only_latest) as repository:
+        return fetch_stored_source(repository, choice, accept, scratch, uuid, marks_damage=marks_damage)
+
+
+def fetch_stored_source(
+    repository: SnapshotRepository,
+    choice: SnapshotChoice,
+    accept: Collection[str],
+    scratch: Path,
+    uuid: str = "",
+    *,
+    marks_damage: bool = True,
+) -> RestoreSource:
+    """Like :func:`fetch_source`, from stores that were read already."""
+    repository.check_any_store_readable()
+    repository, entry = _select_snapshot(repository, choice, accept, uuid)
+    return _fetch_any_copy(repository, entry, choice, scratch, marks_damage=marks_damage)
 
 
 def _copy_named_file(path: Path, scratch: Path) -> Path:
@@ -299,12 +313,21 @@ def _access_notes(entry: CatalogEntry) -> tuple[str, ...]:
     )
 
 
-def add_store_contents(cluster: Cluster, source: RestoreSource) -> RestoreSource:
-    """Add what the stores have to data that is not from them. They are optional, but their newest revision counts."""
+def add_store_contents(
+    cluster: Cluster, source: RestoreSource, known: SnapshotRepository | None = None
+) -> RestoreSource:
+    """Add what the stores have to data that is not from them. They are optional, but their newest revision counts.
+
+    Args:
+        known: What this run has just read; the stores are read again unless it has all of them.
+    """
     if not cluster.snapshots.stores:
         return source
     try:
-        with open_repository_with_pending_changes(cluster) as repository:
+        is_complete = known and len(known.catalogs) == len(cluster.snapshots.stores)
+        with (
+            nullcontext(known) if known and is_complete else open_repository_with_pending_changes(cluster) as repository
+        ):
             repository.check_any_store_readable()
             others = _describe_stores(repository)
     except EtcdFlowsError as error:

@@ -10,7 +10,6 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message, Options
 from tasks.base.output.progress import emit
 from tasks.base.output.units import plural
@@ -25,7 +24,7 @@ from tasks.data.copies.restore_choice import RestoreSurvey, choose_data_to_resto
 from tasks.data.copies.restored_data import compare_only_head
 from tasks.data.copies.survey import CopySurvey
 from tasks.data.snapshots.capture.tasks import save_snapshot
-from tasks.data.snapshots.catalog import Catalog, find_named_snapshot
+from tasks.data.snapshots.catalog import Catalog, SnapshotRepository, find_named_snapshot
 from tasks.data.snapshots.database.unpacking import is_packed_file
 from tasks.data.snapshots.download.pending_changes import open_repository_with_pending_changes
 from tasks.errors import EtcdFlowsError, Refused, SnapshotDamaged, SnapshotError, StoreCorrupt, join_remedies
@@ -34,7 +33,13 @@ from tasks.health.advice.restore import build_salvage_command, list_other_source
 from tasks.machines.etcd.members import MemberStatus
 from tasks.machines.install.identity import find_cluster_uuid
 from tasks.machines.timelines.previous_copies import UnreadCopy
-from tasks.operations.restore.fetch_source import add_store_contents, fetch_source, find_fallback, read_source_file
+from tasks.operations.restore.fetch_source import (
+    add_store_contents,
+    fetch_source,
+    fetch_stored_source,
+    find_fallback,
+    read_source_file,
+)
 from tasks.operations.restore.last_writes import (
     TailObstacle,
     apply_last_writes,
@@ -65,14 +70,30 @@ def select_restore_source(
         has_data = any(member.data or member.etcd for member in state.observed.hosts)
         return fetch_source(cluster, replace(choice, is_data_lost=not has_data), accept, scratch, uuid)
 
-    catalogs = _read_catalogs(cluster, choice.store, uuid, accept)
+    if not cluster.snapshots.stores:
+        return _fetch_newest_data(state, SnapshotRepository(cluster, {}, (), {}), (), choice, accept, scratch)
+    with open_repository_with_pending_changes(cluster, choice.store, only_latest=True) as repository:
+        own_snapshots = repository.filter_by_cluster_uuid(uuid)
+        _check_newest_data_usable(own_snapshots, accept)
+        return _fetch_newest_data(state, repository, own_snapshots.catalogs, choice, accept, scratch)
+
+
+def _fetch_newest_data(
+    state: ClusterState,
+    repository: SnapshotRepository,
+    catalogs: Sequence[Catalog],
+    choice: SnapshotChoice,
+    accept: Collection[str],
+    scratch: Path,
+) -> RestoreSource:
+    """Fetch the only head of all copies; ``catalogs`` are those of the repository, with this cluster's snapshots."""
     survey = _start_survey(state, catalogs, scratch)
     while True:  # until the head is fetched: each other round has learned something about a copy, or asks the operator
         inventory = survey.read_and_compare()
         head = choose_data_to_restore(state, inventory)
         if head is None:
             raise _no_data_error(state)
-        source = _fetch_head(survey, head, choice, accept)
+        source = _fetch_head(survey, repository, head, choice, accept)
         if source is None:
             continue
         if head.is_stored:  # only now is there a file to compare
@@ -120,7 +141,11 @@ def compare_approved_source(state: ClusterState, source: RestoreSource, scratch:
 
 
 def _fetch_head(
-    survey: RestoreSurvey, head: DataCopy, choice: SnapshotChoice, accept: Collection[str]
+    survey: RestoreSurvey,
+    repository: SnapshotRepository,
+    head: DataCopy,
+    choice: SnapshotChoice,
+    accept: Collection[str],
 ) -> RestoreSource | None:
     """Fetch a copy, wherever it is; None if it can't be read that way, which the survey then knows."""
     state, scratch, copies = survey.state, survey.reader.scratch, survey.copies
@@ -130,32 +155,29 @@ def _fetch_head(
             if skipped.invalid_reason or skipped.manifest.alarm:
                 emit("warning", f"skipped: {skipped.id} in {skipped.store}: {reason}")
         try:
-            return fetch_source(state.cluster, replace(choice, snapshot=head.name), accept, scratch)
+            return fetch_stored_source(repository, replace(choice, snapshot=head.name), accept, scratch)
         except (SnapshotDamaged, StoreCorrupt) as error:
             fallback = find_fallback(error, copies.catalogs, copies.stored.entries[head.name])
             error.with_steps(*list_other_sources(state, fallback))
             raise
     if head.kind != "member":
         read_dir = survey.read_data_dir(head)
-        return _describe_data_dir(state, read_dir) if read_dir else None
+        return add_store_contents(state.cluster, _describe_data_dir(state, read_dir), repository) if read_dir else None
     try:
-        return _fetch_from_member(state, copies.members.statuses[head.host], scratch)
+        source = _fetch_from_member(state, copies.members.statuses[head.host], scratch)
     except SnapshotError as error:  # without a quorum, nobody can create etcd's users for etcd-flows
         emit("warning", Message("copying its data directory instead: ", error.message), host=head.host)
         copies.members = copies.members.without(head.host)
         return None
+    return add_store_contents(state.cluster, source, repository)
 
 
-def _read_catalogs(cluster: Cluster, store: str, uuid: str, accept: Collection[str]) -> Sequence[Catalog]:
-    """The catalogs of the stores that can be read, with this cluster's snapshots.
+def _check_newest_data_usable(repository: SnapshotRepository, accept: Collection[str]) -> None:
+    """Check that the newest data in the stores can be used.
 
     Raises:
         Refused: A store may have newer data that can't be used, and that was not accepted.
     """
-    if not cluster.snapshots.stores:
-        return ()
-    with open_repository_with_pending_changes(cluster, store) as all_snapshots:
-        repository = all_snapshots.filter_by_cluster_uuid(uuid)
     causes = summarize_backups(repository).unreadable
     if causes and Override.OLDER_DATA not in accept:
         remedy = Message(
@@ -164,7 +186,6 @@ def _read_catalogs(cluster: Cluster, store: str, uuid: str, accept: Collection[s
             Options("--accept", Override.OLDER_DATA),
         )
         raise Refused("the stores may have newer data that can't be used", remedy=remedy).caused_by(*causes)
-    return repository.catalogs
 
 
 def _complete_newest_data(source: RestoreSource, survey: RestoreSurvey, inventory: Inventory) -> RestoreSource:
@@ -209,12 +230,12 @@ def _fetch_named_data_dir(state: ClusterState, location: str, scratch: Path) -> 
     for name, copy in members.copies.items():
         if copy.name == location:
             try:
-                source = _fetch_from_member(state, members.statuses[name], scratch)
+                source = add_store_contents(state.cluster, _fetch_from_member(state, members.statuses[name], scratch))
             except SnapshotError:
                 break
             return source if members.statuses[name].has_leader else _complete_named_data(state, source, copy, scratch)
     read_dir = copy_named_data_dir(state, location, DataDirReader(state.cluster, state.facts, scratch))
-    source = _describe_data_dir(state, read_dir)
+    source = add_store_contents(state.cluster, _describe_data_dir(state, read_dir))
     source = replace(source, others=replace(source.others, read_dirs=(read_dir,)))
     if read_dir.tail and list_logged_writes(read_dir.tail, get_log_position(source), None):
         return _complete_named_data(state, source, describe_read_data_dir(read_dir, source.timeline), scratch)
@@ -251,7 +272,7 @@ def _fetch_from_member(state: ClusterState, member: MemberStatus, scratch: Path)
         taken_at = min(taken_at, data_dir.database_written or taken_at, data_dir.log_written or taken_at)
         facts = replace(saved.facts, etcd_cluster_id="", origin_cluster_id=member.cluster_id, written=taken_at)
         saved = replace(saved, facts=replace(facts, keys=source.contents.keys))
-    source = replace(
+    return replace(
         source,
         name=f"{member.name}:{data_dir.path}",
         taken_at=taken_at,
@@ -260,7 +281,6 @@ def _fetch_from_member(state: ClusterState, member: MemberStatus, scratch: Path)
         timeline=state.member(member.name).etcd or state.member(member.name).runs,
         unstored=saved,
     )
-    return add_store_contents(cluster, source)
 
 
 def _describe_data_dir(state: ClusterState, read_dir: DataDirCopy) -> RestoreSource:
@@ -269,7 +289,7 @@ def _describe_data_dir(state: ClusterState, read_dir: DataDirCopy) -> RestoreSou
     if not read_dir.has_whole_log:
         note += ", without its write-ahead log, or without the end of it"
     source = read_source_file(state.cluster, read_dir.database)
-    source = replace(
+    return replace(
         source,
         name=read_dir.data.where,
         taken_at=read_dir.data.last_write_time,
@@ -279,4 +299,3 @@ def _describe_data_dir(state: ClusterState, read_dir: DataDirCopy) -> RestoreSou
         notes=(note,),
         unstored=read_dir,
     )
-    return add_store_contents(state.cluster, source)

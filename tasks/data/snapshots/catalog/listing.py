@@ -10,7 +10,8 @@ manifest and mark that this machine has not read before (:mod:`.record_cache`), 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
+from itertools import chain
 from typing import NamedTuple
 
 from tasks.base.output.progress import report_if_slow
@@ -23,6 +24,7 @@ from tasks.data.snapshots.catalog.deleted import (
 )
 from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry, IgnoredManifest
 from tasks.data.snapshots.catalog.record_cache import RecordCache
+from tasks.data.snapshots.catalog.shortlist import is_enough_for_latest, select_deciding_snapshots
 from tasks.data.snapshots.catalog.status import (
     StoredMark,
     derive_status,
@@ -34,6 +36,7 @@ from tasks.data.snapshots.format.manifest import Manifest, is_snapshot_id
 from tasks.data.snapshots.format.marks import Unpin
 from tasks.data.snapshots.format.signing import read_claimed_signer
 from tasks.data.snapshots.format.versions import check_store_version
+from tasks.data.snapshots.segments.chains import SegmentIndex
 from tasks.data.snapshots.segments.listing import read_segment_listing
 from tasks.data.snapshots.stores.base import (
     MAX_SMALL_OBJECT_BYTES,
@@ -53,12 +56,15 @@ SNAPSHOT_OBJECT_PREFIXES = ("data/", "marks/", "bundles/")
 MAX_READS_PER_BATCH = 50
 
 
-def read_catalog(store: SnapshotStore, cluster_name: str, trusted: str | None, *, use_cache: bool = True) -> Catalog:
+def read_catalog(
+    store: SnapshotStore, cluster_name: str, trusted: str | None, *, use_cache: bool = True, only_latest: bool = False
+) -> Catalog:
     """Read the catalog of a store, and check whether snapshots that should be there were deleted.
 
     Args:
         trusted: Public keys that may sign manifests and marks, separated by spaces; None if none is known.
         use_cache: If false, all records are read from the store, and replace this machine's copies.
+        only_latest: Leave out the snapshots that decide nothing about ``latest``, or about what its restore loses.
 
     Raises:
         StoreError: The store can't be listed, has a newer format, or none of its manifests can be read.
@@ -70,7 +76,8 @@ def read_catalog(store: SnapshotStore, cluster_name: str, trusted: str | None, *
     with ContextThreadPool(2, thread_name_prefix="listing") as reader:
         version_check = reader.submit(check_store_version, store, cluster_name, trusted)
         segments = reader.submit(read_segment_listing, store, trusted)
-        catalog = _read_snapshots(store, cluster_name, trusted, cache)
+        snapshots = _SnapshotReader(store, cluster_name, trusted, cache)
+        catalog = snapshots.read_for_latest(segments.result().segments) if only_latest else snapshots.read_all()
         version_check.result()
         missing = store.record.find_missing_snapshot(entry.id for entry in catalog.entries)
         changes_listing = segments.result()
@@ -87,7 +94,10 @@ def read_catalog(store: SnapshotStore, cluster_name: str, trusted: str | None, *
     try:
         if may_have_lost_snapshots(catalog, originals):
             catalog = replace(
-                catalog, deleted=find_recoverable_snapshots(catalog, _read_snapshots(originals, cluster_name, trusted))
+                catalog,
+                deleted=find_recoverable_snapshots(
+                    catalog, _SnapshotReader(originals, cluster_name, trusted).read_all()
+                ),
             )
         changes = find_deleted_changes(catalog, originals)
         damaged_keys = {ignored.segment.key for ignored in catalog.ignored_segments}
@@ -102,40 +112,7 @@ def read_catalog(store: SnapshotStore, cluster_name: str, trusted: str | None, *
 def read_original_catalog(store: SnapshotStore, cluster_name: str, trusted: str | None) -> Catalog | None:
     """Read the catalog of a store's first object versions; None if the store keeps no earlier versions."""
     originals = store.originals(trusted)
-    return None if originals is None else _read_snapshots(originals, cluster_name, trusted)
-
-
-def _read_snapshots(
-    store: SnapshotStore | VersionHistory, cluster_name: str, trusted: str | None, cache: RecordCache | None = None
-) -> Catalog:
-    with ContextThreadPool(len(SNAPSHOT_OBJECT_PREFIXES), thread_name_prefix="listing") as listings:
-        # Manifests first: data is written before its manifest and removed after it, so a listed manifest has its data.
-        listed = collect_listing(store.list("manifests/"))
-        other_listings = listings.map(lambda folder: collect_listing(store.list(folder)), SNAPSHOT_OBJECT_PREFIXES)
-        objects_by_id = _group_by_snapshot(zip(SNAPSHOT_OBJECT_PREFIXES, other_listings, strict=True))
-    reader = _RecordReader(store, cluster_name, trusted, cache or RecordCache())
-    manifests = reader.read_manifests(listed)
-    # Next to an ignored manifest, only an unpin is read, with which the operator may have accepted it.
-    mark_objects = [
-        info
-        for snapshot_id, parsed in zip(map(parse_manifest_id, manifests), manifests.values(), strict=True)
-        for info in objects_by_id.get(snapshot_id, ())
-        if info.key.startswith(f"marks/{snapshot_id}/unpin-" if isinstance(parsed, IgnoredManifest) else "marks/")
-    ]
-    marks = reader.read(mark_objects)
-    reader.cache.save([*listed, *mark_objects])
-
-    unpins = select_marks((mark for mark in marks.values() if isinstance(mark, StoredMark)), Unpin)
-    accepted_keys = {ended for unpin in unpins for ended in unpin.ends}
-    entries, ignored = list[CatalogEntry](), list[IgnoredManifest]()
-    for key, parsed in manifests.items():
-        if isinstance(parsed, IgnoredManifest):
-            ignored.append(replace(parsed, is_accepted=key in accepted_keys))
-        elif isinstance(parsed, _SignedManifest):
-            entries.append(_make_entry(store.name, parsed, objects_by_id.get(parse_manifest_id(key), ()), marks))
-    entries.sort(key=lambda entry: (entry.taken_at, entry.id), reverse=True)
-    ignored.sort(key=lambda entry: entry.modified, reverse=True)
-    return Catalog(store.name, store.where, cluster_name, trusted, tuple(entries), tuple(ignored), objects_by_id)
+    return None if originals is None else _SnapshotReader(originals, cluster_name, trusted).read_all()
 
 
 class _SignedManifest(NamedTuple):
@@ -146,37 +123,105 @@ class _SignedManifest(NamedTuple):
 _Record = _SignedManifest | IgnoredManifest | StoredMark
 
 
-@dataclass
-class _RecordReader:
-    """Reads and verifies manifests and marks: from the cache, or else from the store."""
+class _SnapshotReader:
+    """Lists the snapshots of a store; then reads and verifies their manifests and marks, each at most once."""
 
-    store: SnapshotStore | VersionHistory
-    cluster_name: str
-    trusted: str | None
-    cache: RecordCache
-    read_errors: dict[str, StoreError] = field(default_factory=dict)  # of objects that the store does not return
+    def __init__(
+        self,
+        store: SnapshotStore | VersionHistory,
+        cluster_name: str,
+        trusted: str | None,
+        cache: RecordCache | None = None,
+    ) -> None:
+        self.store, self.cluster_name, self.trusted, self.cache = store, cluster_name, trusted, cache or RecordCache()
+        self._records = dict[str, _Record | None]()  # None for one that was removed since the listing
+        self._read_errors = dict[str, StoreError]()  # of the objects that the store does not return
+        # Manifests first: data is written before its manifest and removed after it, so a listed manifest has its data.
+        self._listed = collect_listing(store.list("manifests/"))
+        self._ids = {info.key: parse_manifest_id(info.key) for info in self._listed}
+        with ContextThreadPool(len(SNAPSHOT_OBJECT_PREFIXES), thread_name_prefix="listing") as listings:
+            others = listings.map(lambda folder: collect_listing(store.list(folder)), SNAPSHOT_OBJECT_PREFIXES)
+            self._objects = _group_by_snapshot(zip(SNAPSHOT_OBJECT_PREFIXES, others, strict=True))
+        if self._listed and self.cache.has_saved_records:  # it shows whether this machine can still read them
+            self.cache.discard(self._listed[-1])
+            self._read(self._listed[-1:])
+            if self._read_errors:
+                self.cache.clear()
 
-    def read_manifests(self, listed: Sequence[ObjectInfo]) -> dict[str, _Record]:
-        """Like :meth:`read`. The newest one shows whether this machine can still read what it has cached."""
-        for info in listed[-1:]:
-            self.cache.discard(info)
-        manifests = self.read(listed)
-        if listed and listed[-1].key in self.read_errors and self.cache.has_saved_records:
-            self.cache.clear()
-            self.read_errors.clear()
-            manifests = self.read(listed)
-        if manifests and manifests.keys() == self.read_errors.keys():
-            raise self.read_errors[min(manifests)]
-        return manifests
+    def read_all(self) -> Catalog:
+        """Return the catalog, without changes."""
+        catalog = self._build_catalog(self._listed)
+        if (
+            catalog.ignored
+            and not catalog.entries
+            and self._read_errors.keys() >= {manifest.key for manifest in catalog.ignored}
+        ):
+            raise self._read_errors[min(manifest.key for manifest in catalog.ignored)]
+        return catalog
 
-    def read(self, listed: Sequence[ObjectInfo]) -> dict[str, _Record]:
-        """Return the records by key, without those that were removed since the listing.
+    def read_for_latest(self, segments: SegmentIndex) -> Catalog:
+        """Like :meth:`read_all`, but without the snapshots that decide nothing about ``latest`` (:mod:`.shortlist`)."""
+
+        def read_manifests(positions: list[int]) -> list[Manifest | None]:
+            records = self._read([self._listed[position] for position in positions])
+            return [record.manifest if isinstance(record, _SignedManifest) else None for record in records]
+
+        ids = list(self._ids.values())
+        positions = select_deciding_snapshots(
+            [self._objects.get(snapshot_id, ()) for snapshot_id in ids], read_manifests
+        )
+        unread_ids = set(ids).difference(ids[position] for position in positions)
+        shortlist = self._build_catalog([self._listed[position] for position in positions]).without_snapshots(
+            unread_ids
+        )
+        if is_enough_for_latest(replace(shortlist, segments=segments), max(unread_ids, default="")):
+            return shortlist
+        return self.read_all()
+
+    def _build_catalog(self, listed: Sequence[ObjectInfo]) -> Catalog:
+        manifests = {
+            self._ids[info.key] or info.key: record
+            for info, record in zip(listed, self._read(listed), strict=True)
+            if record
+        }
+        # Next to an ignored manifest, only an unpin is read, with which the operator may have accepted it.
+        marks = self._read(
+            [
+                info
+                for snapshot_id, parsed in manifests.items()
+                for info in self._objects.get(snapshot_id, ())
+                if info.key.startswith(
+                    f"marks/{snapshot_id}/unpin-" if isinstance(parsed, IgnoredManifest) else "marks/"
+                )
+            ]
+        )
+        self.cache.save(
+            chain(self._listed, *(self._objects.get(snapshot_id, ()) for snapshot_id in self._ids.values()))
+        )
+
+        unpins = select_marks((mark for mark in marks if isinstance(mark, StoredMark)), Unpin)
+        accepted_keys = {ended for unpin in unpins for ended in unpin.ends}
+        store, entries, ignored = self.store, list[CatalogEntry](), list[IgnoredManifest]()
+        for snapshot_id, parsed in manifests.items():
+            if isinstance(parsed, IgnoredManifest):
+                ignored.append(replace(parsed, is_accepted=parsed.key in accepted_keys))
+            elif isinstance(parsed, _SignedManifest):
+                entries.append(_make_entry(store.name, parsed, self._objects.get(snapshot_id, ()), self._records))
+        entries.sort(key=lambda entry: (entry.taken_at, entry.id), reverse=True)
+        ignored.sort(key=lambda entry: entry.modified, reverse=True)
+        return Catalog(
+            store.name, store.where, self.cluster_name, self.trusted, (*entries,), (*ignored,), self._objects
+        )
+
+    def _read(self, listed: Sequence[ObjectInfo]) -> list[_Record | None]:
+        """Return the record of each object: from the cache, or else from the store.
 
         Raises:
             StoreError: The store does not respond.
         """
-        records = {info.key: self._read_cached(info) for info in listed}
-        uncached = [info for info in listed if records[info.key] is None]
+        unread = [info for info in listed if info.key not in self._records]
+        self._records |= {info.key: self._read_cached(info) for info in unread}
+        uncached = [info for info in unread if self._records[info.key] is None]
         batch_size = max(1, min(MAX_READS_PER_BATCH, len(uncached) // PARALLEL_STORE_READS))
         batches = [uncached[start : start + batch_size] for start in range(0, len(uncached), batch_size)]
 
@@ -188,8 +233,8 @@ class _RecordReader:
             ContextThreadPool(PARALLEL_STORE_READS, thread_name_prefix="catalog") as readers,
         ):
             for fetched in readers.map(read_batch, batches):
-                records.update(fetched)
-        return {key: record for key, record in records.items() if record is not None}
+                self._records |= fetched
+        return [self._records[info.key] for info in listed]
 
     def _read_cached(self, info: ObjectInfo) -> _Record | None:
         if (data := self.cache.get(info)) and _is_verified(record := self._parse(info, data)):
@@ -207,7 +252,7 @@ class _RecordReader:
         except StoreError as error:  # for example archived, or owned by another user: others may be readable
             if error.transient:
                 raise
-            self.read_errors[info.key] = error
+            self._read_errors[info.key] = error
             return self._describe_unusable(info, error)
         if _is_verified(record := self._parse(info, data)):
             self.cache.add(info, data)
@@ -235,7 +280,7 @@ def _is_verified(record: _Record) -> bool:
 
 
 def _make_entry(
-    store: str, signed: _SignedManifest, objects: Sequence[ObjectInfo], records: Mapping[str, _Record]
+    store: str, signed: _SignedManifest, objects: Sequence[ObjectInfo], records: Mapping[str, _Record | None]
 ) -> CatalogEntry:
     manifest, marks = signed.manifest, list[StoredMark]()
     for stored in (records.get(info.key) for info in objects):

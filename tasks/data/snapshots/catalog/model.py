@@ -27,7 +27,8 @@ from tasks.data.snapshots.segments.chains import SegmentChain, list_chains
 from tasks.data.snapshots.segments.files import ChangeSegment
 from tasks.data.snapshots.segments.listing import IgnoredSegment
 from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
-from tasks.data.snapshots.stores.base import LastSeenSnapshot, ObjectInfo
+from tasks.data.snapshots.stores.base import ObjectInfo
+from tasks.data.snapshots.stores.last_seen import LastSeenSnapshot
 
 CatalogState = Literal["present", "deleted", "missing", "unknown", "empty"]
 

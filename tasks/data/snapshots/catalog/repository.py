@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -91,11 +91,11 @@ def newest_stored_time(catalog: Catalog) -> float:
 
 
 @contextmanager
-def open_repository(cluster: Cluster, only: str = "") -> Iterator[SnapshotRepository]:
+def open_repository(cluster: Cluster, only: str = "", *, only_latest: bool = False) -> Iterator[SnapshotRepository]:
     """Open and read the store named ``only``, or all stores if that is empty; close them when the block ends."""
     trusted = load_trusted_public_keys(cluster)
     with open_cluster_stores(cluster, only) as stores:
-        yield read_repository(cluster, stores, trusted)
+        yield read_repository(cluster, stores, trusted, only_latest=only_latest)
 
 
 def read_repository(
@@ -105,17 +105,23 @@ def read_repository(
     patience: float | None = None,
     *,
     use_cache: bool = True,
+    only_latest: bool = False,
+    known: Iterable[Catalog] = (),
 ) -> SnapshotRepository:
     """Read the catalogs of all stores in parallel. A store that fails is listed in ``failed`` of the result.
 
     Args:
         patience: See :func:`~tasks.data.snapshots.stores.cluster_stores.run_on_stores`.
-        use_cache: See :func:`~tasks.data.snapshots.catalog.listing.read_catalog`.
+        use_cache, only_latest: See :func:`~tasks.data.snapshots.catalog.listing.read_catalog`.
+        known: Catalogs that this run has just read; their stores are not read again.
     """
+    known_by_store = {catalog.store: catalog for catalog in known}
 
     def read(store: SnapshotStore) -> Catalog:
+        if store.name in known_by_store:
+            return known_by_store[store.name]
         try:
-            catalog = read_catalog(store, cluster.name, trusted, use_cache=use_cache)
+            catalog = read_catalog(store, cluster.name, trusted, use_cache=use_cache, only_latest=only_latest)
         except DirectoryMissing:
             _check_directory_on_this_machine(cluster, store.name)
             raise

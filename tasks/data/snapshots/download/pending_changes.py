@@ -27,9 +27,9 @@ _UPLOAD_SECONDS = 60.0
 
 @contextmanager
 def open_repository_with_pending_changes(
-    cluster: Cluster, only: str = "", signers: Sequence[str] = ()
+    cluster: Cluster, only: str = "", signers: Sequence[str] = (), *, only_latest: bool = False
 ) -> Iterator[SnapshotRepository]:
-    """Like :func:`~tasks.data.snapshots.catalog.repository.open_repository`, as if each store had got its backlog.
+    """Like :func:`~tasks.data.snapshots.catalog.open_repository`, as if each store had got its backlog.
 
     This is all the data that can be restored. It must not decide what is deleted.
 
@@ -40,7 +40,7 @@ def open_repository_with_pending_changes(
     # The backlog is listed before the stores: a segment that is uploaded meanwhile is then in at least one of the two
     # lists.
     backlog = list_backlog_segments(prepare_segment_backlog_dir(cluster), store_names, trusted_keys)
-    with open_repository(cluster, only) as trusted_snapshots:
+    with open_repository(cluster, only, only_latest=only_latest) as trusted_snapshots:
         repository = trust_signers_for_run(trusted_snapshots, signers or current_run().trusted_signers)
         catalogs = []
         for catalog in repository.catalogs:
