@@ -239,6 +239,8 @@ class StoreUnavailable(StoreError):
     """A store does not respond, or throttles requests: worth a retry."""
 
     transient = True
+    #: Whether the request was repeated already, so that only its whole task is worth another attempt.
+    was_retried = False
 
 
 class StoreMissing(StoreError):

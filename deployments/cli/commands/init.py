@@ -43,7 +43,7 @@ from deployments.cli.ssh_login import SUDO_PASSWORD_REFERENCE, add_sudo_password
 from tasks.base.config.cluster import Cluster, Host
 from tasks.base.config.current_cluster import use_cluster
 from tasks.base.config.load import parse_cluster
-from tasks.base.config.snapshots import parse_store_location
+from tasks.base.config.snapshots import describe_store_urls, parse_store_location
 from tasks.base.config.values import ClusterName
 from tasks.base.local.output_files import OutputFile, write_output_files
 from tasks.base.local.state_dir import may_create_files_in
@@ -116,7 +116,7 @@ class InitReport(Report):
     "--backups",
     default="",
     metavar="PLACE",
-    help="Directory, s3://BUCKET or azure://ACCOUNT/CONTAINER for snapshots. Default: ask.",
+    help=f"Directory, {describe_store_urls(with_prefix=False)} for snapshots. Default: ask.",
 )
 @click.option(
     "--recipient",
@@ -174,7 +174,7 @@ def run_init(
         raise InputError(f"{file} exists already", remedy="choose another name, or edit that file")
     configs = {host: read_ssh_config(host) for host in hosts}
     backups = backups or click.prompt(
-        "Directory, s3://BUCKET or azure://ACCOUNT/CONTAINER for backups", default="~/backups", err=True
+        f"Directory, {describe_store_urls(with_prefix=False)} for backups", default="~/backups", err=True
     )
     parse_store_location(backups)  # refuses a URL of another kind before any host is asked
     if not hosts:

@@ -16,7 +16,7 @@ from deployments.cli.output import print_report
 from deployments.cli.ssh_config import read_configured_login, split_destination
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.load import ClusterFileError, parse_cluster
-from tasks.base.config.snapshots import parse_store_location
+from tasks.base.config.snapshots import describe_store_urls, parse_store_location
 from tasks.base.config.values import PathContext
 from tasks.base.messages import NO_CLUSTER, Command, Message
 from tasks.base.output.blocks import Block, Headline, Notes, Text
@@ -104,10 +104,7 @@ class BundleReport(Report):
     "place",
     default="",
     metavar="PLACE",
-    help=(
-        "Location of the store: /DIRECTORY, s3://BUCKET/PREFIX or azure://ACCOUNT/CONTAINER/PREFIX. CLUSTER is "
-        "then the name of the lost cluster."
-    ),
+    help=(f"Location of the store: /DIRECTORY, {describe_store_urls()}. CLUSTER is then the name of the lost cluster."),
 )
 @click.option("--endpoint", default="", metavar="URL", help="URL of the server; by default that of AWS or Azure.")
 @click.option("--region", default="", metavar="NAME", help="Region of the S3 server.")

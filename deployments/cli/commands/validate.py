@@ -10,11 +10,7 @@ from pathlib import Path
 import click
 
 from deployments.cli.cluster_files import check_cluster_file_name
-from deployments.cli.command_builder import (
-    CommandWithProgress,
-    cluster_argument,
-    json_option,
-)
+from deployments.cli.command_builder import CommandWithProgress, cluster_argument, json_option
 from deployments.cli.output import print_blocks, print_report
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.load import ClusterFileError, load_cluster
@@ -115,8 +111,9 @@ def _list_rule_files(cluster: Cluster) -> tuple[Path, ...]:
 
 def _list_store_cas(cluster: Cluster) -> Iterator[tuple[str, Path]]:
     for index, store in enumerate(cluster.snapshots.stores):
-        if (server := store.s3 or store.azure) and server.ca:
-            yield f"snapshots.stores[{index}].{'s3' if store.s3 else 'azure'}.ca", server.ca
+        for kind, server in store.servers.items():
+            if server.ca:
+                yield f"snapshots.stores[{index}].{kind}.ca", server.ca
 
 
 def _missing_file_problems(cluster: Cluster) -> Iterator[ConfigProblem]:

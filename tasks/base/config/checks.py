@@ -17,7 +17,7 @@ from tasks.base.config.monitoring import AlertReceiver, MonitoringSettings
 from tasks.base.config.problems import KeyPath
 from tasks.base.config.release import NEWEST_ETCD_VERSIONS
 from tasks.base.config.restore import HookSection
-from tasks.base.config.snapshots import S3_ARCHIVE_CLASSES, S3Settings, StoreSettings
+from tasks.base.config.snapshots import S3_ARCHIVE_CLASSES, SERVER_SETTINGS, S3Settings, StoreSettings
 from tasks.base.config.units import format_duration_setting
 
 # As a data directory, these would get etcd's user as owner and mode 0700, which would break the host.
@@ -266,19 +266,18 @@ def _report_kubernetes_keys_problems(context: ConfigCheckContext) -> None:
 
 
 def _store_location(store: StoreSettings) -> tuple[str, ...]:
-    if store.s3 is not None:
-        return ((store.s3.endpoint or "").rstrip("/"), store.s3.bucket, store.s3.prefix)
-    if store.azure is not None:
-        return (store.azure.account_url, store.azure.container, store.azure.prefix)
+    for kind, server in store.servers.items():
+        return kind, *server.location
     return (os.path.normpath(store.directory),) if store.directory is not None else ()
 
 
 def _report_store_problems(context: ConfigCheckContext, path: KeyPath, store: StoreSettings) -> None:
-    kinds = [kind for kind in ("directory", "s3", "azure") if getattr(store, kind) is not None]
+    *first_kinds, last_kind = ("directory", *SERVER_SETTINGS)
+    kinds = [kind for kind in (*first_kinds, last_kind) if getattr(store, kind) is not None]
     if len(kinds) != 1:
         conflict = f"{' and '.join(kinds)} are set" if kinds else "none is set"
         hint = "make a store of each" if kinds else "add `directory: /srv/backups`"
-        context.add_problem(path, f"a store has one of directory, s3 and azure; {conflict}", hint)
+        context.add_problem(path, f"a store has one of {', '.join(first_kinds)} and {last_kind}; {conflict}", hint)
     if store.azure and store.azure.account_key and store.azure.sas_token:
         context.add_problem((*path, "azure"), "credentials are set twice: account_key and sas_token", "leave one out")
     if store.s3:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 from datetime import timedelta
-from typing import Annotated, Any, Literal
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, get_args
 
 from pydantic import AfterValidator, BeforeValidator, ValidationError, model_validator
 
@@ -103,8 +104,28 @@ AzureContainerName = Annotated[
 S3_ARCHIVE_CLASSES = ("GLACIER", "DEEP_ARCHIVE")
 
 
-class S3Settings(ConfigSection):
+class ServerSettings(ConfigSection):
+    """The settings of a kind of store that has a server. Each also has the keys ``endpoint`` and ``ca``."""
+
+    #: The keys in the path of its URL, in order; the last takes the rest, and is optional.
+    url_keys: ClassVar[tuple[str, ...]]
+    #: The keys with which a machine gets access.
+    access_keys: ClassVar[tuple[str, ...]]
+    if TYPE_CHECKING:
+        endpoint: str | None = None
+        ca: Path | None = None
+
+    @property
+    def location(self) -> tuple[str, ...]:
+        """What two stores in the same place have in common."""
+        return self.endpoint or "", *(getattr(self, key) for key in self.url_keys)
+
+
+class S3Settings(ServerSettings):
     """A bucket on an S3-compatible server."""
+
+    url_keys = ("bucket", "prefix")
+    access_keys = ("access_key", "secret_key", "session_token", "profile", "ca")
 
     bucket: BucketName = config_field(..., "Name of the bucket, which must exist.", "etcd-backups")
     prefix: Annotated[str, AfterValidator(validate_key_prefix)] = config_field(
@@ -183,8 +204,11 @@ class S3Settings(ConfigSection):
         return self.endpoint is not None if self.style == "auto" else self.style == "path"
 
 
-class AzureSettings(ConfigSection):
+class AzureSettings(ServerSettings):
     """A container in Azure Blob Storage. Needs the extra `azure` of etcd-flows."""
+
+    url_keys = ("account", "container", "prefix")
+    access_keys = ("account_key", "sas_token", "ca")
 
     account: AzureAccountName = config_field(..., "Name of the storage account.", "acmebackups")
     container: AzureContainerName = config_field(..., "Name of the container, which must exist.", "etcd-backups")
@@ -217,6 +241,11 @@ class AzureSettings(ConfigSection):
     def account_url(self) -> str:
         """Address of the account's blob service."""
         return self.endpoint or f"https://{self.account}.blob.core.windows.net"
+
+    @property
+    def location(self) -> tuple[str, ...]:
+        """The same, whether or not the default endpoint is written."""
+        return self.account_url, self.container, self.prefix
 
 
 RetentionPeriodOrNever = Annotated[
@@ -275,7 +304,7 @@ def _refuse_url_of_store(value: Any) -> Any:
     with suppress(InputError, ValidationError):  # only valid names are repeated: a URL may have a password
         if location := parse_store_location(value):
             kind, settings = location
-            (S3Settings if kind == "s3" else AzureSettings).model_validate(settings)
+            SERVER_SETTINGS[kind].model_validate(settings)
             server = {kind: settings}
     raise InvalidConfigValue(
         "a directory on this machine was expected, not a URL or a share",
@@ -307,9 +336,29 @@ class StoreSettings(ConfigSection):
         {"max_age": "7d"},
     )
 
+    @property
+    def servers(self) -> dict[str, ServerSettings]:
+        """The settings of its server, by their key; a valid store has one, or a directory."""
+        return {kind: server for kind in SERVER_SETTINGS if (server := getattr(self, kind))}
 
-def parse_store_location(location: str) -> tuple[Literal["s3", "azure"], dict[str, str]] | None:
-    """Turn ``s3://BUCKET/PREFIX`` or ``azure://ACCOUNT/CONTAINER/PREFIX`` into a store's key and its settings.
+
+#: The kinds of stores that have a server, by their key in the cluster file, which is also the scheme of their URL.
+SERVER_SETTINGS: dict[str, type[ServerSettings]] = {
+    key: settings
+    for key, field in StoreSettings.model_fields.items()
+    for settings in get_args(field.annotation)
+    if settings in ServerSettings.__subclasses__()
+}
+
+
+def describe_store_urls(*, with_prefix: bool = True) -> str:
+    """Return the forms of the stores' URLs: ``s3://BUCKET/PREFIX or azure://ACCOUNT/CONTAINER/PREFIX``."""
+    paths = {kind: settings.url_keys[: None if with_prefix else -1] for kind, settings in SERVER_SETTINGS.items()}
+    return " or ".join(f"{kind}://{'/'.join(keys).upper()}" for kind, keys in paths.items())
+
+
+def parse_store_location(location: str) -> tuple[str, dict[str, str]] | None:
+    """Turn a URL such as ``s3://BUCKET/PREFIX`` into a store's key and its settings.
 
     Returns:
         None for a directory. The prefix is optional; the values are not validated.
@@ -319,23 +368,17 @@ def parse_store_location(location: str) -> tuple[Literal["s3", "azure"], dict[st
     """
     scheme, _, path = location.partition("://")
     scheme = scheme.lower() if path else ""
-    if scheme == "s3":
-        return "s3", _name_path_parts(path, "bucket", "prefix")
-    if scheme == "azure":
-        return "azure", _name_path_parts(path, "account", "container", "prefix")
+    if scheme in SERVER_SETTINGS:
+        keys = SERVER_SETTINGS[scheme].url_keys
+        return scheme, {key: part for key, part in zip(keys, path.split("/", len(keys) - 1), strict=False) if part}
     if is_url(location):
         raise InputError(
-            "a store is a directory on this machine, s3://BUCKET/PREFIX or azure://ACCOUNT/CONTAINER/PREFIX; this "
-            "is a URL of another kind",
+            f"a store is a directory on this machine, {describe_store_urls()}; this is a URL of another kind",
             state="nothing was changed",
             remedy="write s3://BUCKET/PREFIX, and set AWS_ENDPOINT_URL to the server, such as "
             "https://storage.googleapis.com for gs://; or mount the share, and give its path",
         )
     return None
-
-
-def _name_path_parts(path: str, *names: str) -> dict[str, str]:
-    return {name: part for name, part in zip(names, path.split("/", len(names) - 1), strict=False) if part}
 
 
 class SigningSettings(ConfigSection):

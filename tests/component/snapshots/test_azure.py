@@ -19,7 +19,6 @@ from typing import Any
 import pytest
 from azure.storage.blob import ContentSettings, generate_container_sas
 
-from tasks.data.snapshots.stores import azure
 from tasks.data.snapshots.stores.azure import AzureBackend, AzureStore
 from tasks.data.snapshots.stores.probe import probe_store
 from tasks.errors import StoreError
@@ -97,7 +96,7 @@ def test_a_managed_identity_is_used_if_no_credentials_are_set(azurite: Azurite) 
 def test_an_error_says_why_without_showing_the_token(
     azurite: Azurite, monkeypatch: pytest.MonkeyPatch, changes: dict[str, Any], reason: str
 ) -> None:
-    monkeypatch.setattr(azure, "_RETRIES", 0)
+    monkeypatch.setattr("tasks.data.snapshots.stores.retries._ATTEMPTS", 1)
     container = azurite.make_container()
     store = open_with_sas(azurite, container, make_sas_token(azurite, container), **changes)
     with pytest.raises(StoreError, match=reason) as failure:

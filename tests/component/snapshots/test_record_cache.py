@@ -16,7 +16,7 @@ from tasks.base.run import Run
 from tasks.data.snapshots.catalog import Catalog
 from tasks.data.snapshots.format.manifest import Manifest, manifest_key
 from tasks.data.snapshots.format.marks import Pin, write_mark
-from tasks.data.snapshots.stores.base import LastSeenRecord
+from tasks.data.snapshots.stores.last_seen import LastSeenRecord
 from tasks.data.snapshots.stores.manifests import find_vanished_snapshot
 from tasks.data.snapshots.stores.s3 import S3Store
 from tasks.data.snapshots.verify.integrity import read_stores

@@ -9,9 +9,8 @@ from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 
 import pytest
-import tenacity
 
-from tasks.data.snapshots.stores import s3_bucket, s3_upload
+from tasks.data.snapshots.stores import retries
 from tasks.data.snapshots.stores.probe import probe_store
 from tasks.data.snapshots.stores.s3 import S3Store
 from tasks.errors import StoreConflict, StoreCorrupt, StoreError, StoreUnavailable
@@ -25,11 +24,9 @@ DATA = os.urandom(20 * MIB + 11)
 
 @pytest.fixture(autouse=True)
 def short_retry_delays(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Shorten the libraries' delays; these tests check only what is retried, and how often."""
-    monkeypatch.setattr("botocore.retries.standard.ExponentialBackoff.delay_amount", lambda *_: 0.01)
-    monkeypatch.setattr(s3_bucket, "_FIRST_WAIT", 0.01)
-    monkeypatch.setattr(s3_upload, "_RETRY_WAIT", tenacity.wait_fixed(0.01))
-    monkeypatch.setattr(s3_upload, "_RETRY_SECONDS", 0.5)
+    """Shorten the delays; these tests check only what is retried, and how often."""
+    monkeypatch.setattr(retries, "_FIRST_WAIT_SECONDS", 0.002)
+    monkeypatch.setattr(retries, "_UPLOAD_RETRY_SECONDS", 0.5)
 
 
 def upload(store: S3Store, key: str = "data/x", data: bytes = DATA) -> str:

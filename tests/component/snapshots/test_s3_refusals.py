@@ -42,7 +42,7 @@ http {{
 @pytest.fixture(autouse=True)
 def short_retry_delays(monkeypatch: pytest.MonkeyPatch) -> None:
     """Remove the delays between attempts, since the faults here are permanent."""
-    monkeypatch.setattr("botocore.retries.standard.ExponentialBackoff.delay_amount", lambda *_: 0.01)
+    monkeypatch.setattr("tasks.data.snapshots.stores.retries._FIRST_WAIT_SECONDS", 0.002)
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
 
 

@@ -116,7 +116,7 @@ def test_listing_is_by_prefix_and_ordered_by_bytes(store: SnapshotStore) -> None
 def test_too_many_files_with_changes_leave_the_snapshots_usable(
     store: SnapshotStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in ("catalog.segment_listing", "stores.base"):
+    for module in ("segments.listing", "stores.base"):
         monkeypatch.setattr(f"tasks.data.snapshots.{module}.MAX_LISTED_OBJECTS", 5)
     manifest = add_stored_snapshot(store, NOW)
     for number in range(8):

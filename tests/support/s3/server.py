@@ -20,6 +20,8 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
+from botocore.retries.standard import register_retry_handler
+
 from tasks.base.config.secrets import SecretRef
 from tasks.base.config.snapshots import S3Settings
 from tasks.data.snapshots.stores.s3 import S3Store
@@ -162,7 +164,7 @@ class S3Server:
         """Return a boto3 client, to inspect buckets without the product's code."""
         if self._client is None:
             settings = self.settings("none", **self.owner.settings)
-            self._client = make_s3_client(settings, read_s3_credentials(settings))
+            self._client = make_retrying_client(settings)
         return self._client
 
     def make_user(self) -> User:
@@ -302,3 +304,11 @@ class S3Server:
             f"--display-name={user.uid}",
             *keys,
         )
+
+
+def make_retrying_client(settings: S3Settings) -> Any:
+    """Return a boto3 client with botocore's own retries, for a server that may still be starting."""
+    client = make_s3_client(settings, read_s3_credentials(settings))
+    client.meta.events.unregister("needs-retry.s3", unique_id="retry-config-s3")
+    register_retry_handler(client, max_attempts=6)
+    return client

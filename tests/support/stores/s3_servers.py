@@ -12,11 +12,10 @@ from typing import Any
 
 from tasks.base.config.snapshots import S3Settings
 from tasks.data.snapshots.stores.s3 import S3Store
-from tasks.data.snapshots.stores.s3_bucket import make_s3_client, read_s3_credentials
 from tests.lab.conda import install_programs
 from tests.lab.system import run
 from tests.support.ports import free_ports
-from tests.support.s3.server import REGION, User
+from tests.support.s3.server import REGION, User, make_retrying_client
 from tests.support.stores.process import run_server
 
 OWNER = User("GK" + "1" * 24, "2" * 64)  # in Garage's format, which the others accept
@@ -39,7 +38,7 @@ class RunningS3Server:
         bucket, endpoint = f"test-{secrets.token_hex(5)}", f"http://127.0.0.1:{self.port}"
         settings = S3Settings(bucket=bucket, endpoint=endpoint).replace(**OWNER.settings, **changes)
         lock = {"ObjectLockEnabledForBucket": True} if settings.lock != "none" else {}
-        with closing(make_s3_client(settings, read_s3_credentials(settings))) as client:
+        with closing(make_retrying_client(settings)) as client:
             client.create_bucket(Bucket=bucket, **lock)
         return S3Store("offsite", settings, "prod-a")
 

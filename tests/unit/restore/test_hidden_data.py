@@ -23,9 +23,9 @@ from tasks.data.snapshots.capture.upload import BackupRequest, UploadTarget, des
 from tasks.data.snapshots.catalog import open_repository, read_repository
 from tasks.data.snapshots.format.manifest import manifest_key, new_snapshot_id
 from tasks.data.snapshots.format.signing import SIGNING_KEY_FILE, ensure_signing_key
-from tasks.data.snapshots.stores.base import LastSeenRecord, LastSeenSnapshot
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.data.snapshots.stores.directory import DirectoryBackend, DirectoryStore
+from tasks.data.snapshots.stores.last_seen import LastSeenRecord, LastSeenSnapshot
 from tasks.errors import PkiError, Refused, StoreCorrupt, StoreError, StoreMissing
 from tasks.machines.pki.certificates import private_key_to_pem
 from tasks.operations.restore.fetch_source import fetch_source

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 import yaml
 
+from tasks.base.config.snapshots import SERVER_SETTINGS
 from tasks.base.config.values import PathContext
 from tasks.base.config.yaml_reader import YamlLoader
 from tasks.base.output.units import plural
@@ -31,8 +32,6 @@ _OPTIONAL_PATHS = {
     "signing": ("private_key",),
 }
 _KEEP_ALL_SNAPSHOTS = {"last": 100_000, "max_age": "100y"}
-#: Settings of `s3` and `azure` with which a machine gets access.
-_STORE_ACCESS_SETTINGS = ("access_key", "secret_key", "session_token", "profile", "account_key", "sas_token", "ca")
 
 
 @dataclass(frozen=True)
@@ -177,9 +176,9 @@ def _update_stores(
 def _replace_store_access(store: dict[str, Any], found_store: Mapping[str, Any]) -> list[str]:
     """Replace credentials and CA with those that have just worked; returns what was left out."""
     removed_settings = []
-    for kind in {"s3", "azure"} & found_store.keys():
+    for kind in SERVER_SETTINGS.keys() & found_store.keys():
         server = store[kind]
-        for name in _STORE_ACCESS_SETTINGS:
+        for name in SERVER_SETTINGS[kind].access_keys:
             if server.pop(name, None) and name not in found_store[kind]:
                 removed_settings.append(f"{kind}.{name} of the store {store['name']} is left out: it was not needed")
         server.update(found_store[kind])
@@ -197,9 +196,10 @@ def _is_same_store(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
     """Whether two entries are the same store; credentials and other settings may differ."""
 
     def identity(entry: Mapping[str, Any]) -> tuple[str, ...]:
-        server = entry.get("s3") or entry.get("azure") or {}
         names = (
-            str(server.get(key) or "").strip("/") for key in ("bucket", "account", "container", "prefix", "endpoint")
+            str((entry.get(kind) or {}).get(key) or "").strip("/")
+            for kind, settings in SERVER_SETTINGS.items()
+            for key in (*settings.url_keys, "endpoint")
         )
         return (str(entry.get("directory") or "").rstrip("/"), *names)
 

@@ -12,21 +12,21 @@ import io
 import secrets
 import threading
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, suppress
 from datetime import UTC
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from tasks.base.config.secrets import resolve_secret
 from tasks.base.config.snapshots import AzureSettings
-from tasks.base.contact import Contact
 from tasks.data.snapshots.stores.azure_errors import ResponseTooLarge, translate_azure_errors
 from tasks.data.snapshots.stores.backend import StoreBackend, check_sent_data, follow_listing_pages
 from tasks.data.snapshots.stores.base import ObjectInfo, ObjectUpload, SnapshotStore
 from tasks.data.snapshots.stores.connections import find_ca_bundle
-from tasks.errors import StoreMissing, StoreUnavailable
+from tasks.data.snapshots.stores.retries import ReadPosition, retry_request
+from tasks.errors import StoreMissing
 from tasks.machines.parallel import ContextThreadPool
 
 if TYPE_CHECKING:
@@ -42,7 +42,6 @@ _BLOBS_PER_PAGE = 1000
 _MAX_RESPONSE_BYTES = 16 << 20  # a block, or a page of blobs with 8 KiB of metadata each, the most that Azure allows
 _CONNECT_TIMEOUT_SECONDS = 5
 _READ_TIMEOUT_SECONDS = 60  # without a byte
-_RETRIES = 4  # after 1, 3, 5 and 9 s, give or take one
 
 
 class AzureStore(SnapshotStore):
@@ -62,16 +61,10 @@ class AzureBackend(StoreBackend):
         self._key_prefix = f"{settings.prefix}{folder}/"
         self._cached_container: ContainerClient | None = None
         self._lock = threading.Lock()
-        self._contact = Contact(name)
 
-    @contextmanager
-    def translate_errors(self, action: str) -> Iterator[None]:
+    def translate_errors(self, action: str) -> AbstractContextManager[None]:
         """Turn the exceptions of Azure's library into a :class:`tasks.errors.StoreError`, as in "can't ACTION"."""
-        with (
-            self._contact.watch(lambda error: isinstance(error, StoreUnavailable)),
-            translate_azure_errors(self.name, self._settings, action),
-        ):
-            yield
+        return translate_azure_errors(self.name, self._settings, action)
 
     def get_blob_client(self, key: str) -> BlobClient:
         """Return the client for one object. Call it within :meth:`translate_errors`."""
@@ -91,13 +84,19 @@ class AzureBackend(StoreBackend):
         with self.translate_errors(f"write {key}"):
             self.get_blob_client(key).upload_blob(content, overwrite=True, validate_content=True)
 
-    def read(self, key: str, start: int) -> Iterator[bytes]:
-        """Yield an object's content in chunks, from byte offset ``start`` on."""
-        if start and (stored := self.head(key)) and start >= stored.bytes:
+    def read(self, key: str, position: ReadPosition) -> Iterator[bytes]:
+        """Yield an object's content in chunks."""
+        if position.offset and (stored := self.head(key)) and position.offset >= stored.bytes:
             return
         with self.translate_errors(f"read {key}"):
-            # The library repeats each range that fails, and makes sure that all are of the same version of the blob.
-            for block in self.get_blob_client(key).download_blob(offset=start or None).chunks():
+            from azure.core import MatchConditions
+
+            condition = MatchConditions.IfNotModified if position.etag else None
+            download = self.get_blob_client(key).download_blob(
+                offset=position.offset or None, etag=position.etag or None, match_condition=condition
+            )
+            position.etag = download.properties.etag or ""
+            for block in download.chunks():  # the library makes sure that all are of the same version of the blob
                 for offset in range(0, len(block), _READ_CHUNK_BYTES):
                     yield block[offset : offset + _READ_CHUNK_BYTES]
 
@@ -143,7 +142,7 @@ class AzureBackend(StoreBackend):
 
 def _make_container_client(settings: AzureSettings) -> ContainerClient:
     import requests
-    from azure.storage.blob import ContainerClient, ExponentialRetry
+    from azure.storage.blob import ContainerClient
 
     session = requests.Session()
     session.headers["Accept-Encoding"] = "identity"
@@ -156,7 +155,7 @@ def _make_container_client(settings: AzureSettings) -> ContainerClient:
         connection_verify=find_ca_bundle(settings.ca) or True,
         connection_timeout=_CONNECT_TIMEOUT_SECONDS,
         read_timeout=_READ_TIMEOUT_SECONDS,
-        retry_policy=ExponentialRetry(initial_backoff=1, increment_base=2, retry_total=_RETRIES, random_jitter_range=1),
+        retry_total=0,
         max_single_get_size=BLOCK_BYTES,
         max_chunk_get_size=BLOCK_BYTES,
         user_agent="etcd-flows",
@@ -220,8 +219,7 @@ class AzureUpload(ObjectUpload):
         if self._buffer:
             self._submit_block()
         self._wait_for_blocks(remaining=0)
-        with self._store.translate_errors(f"complete {self._key}"):
-            self._store.get_blob_client(self._key).commit_block_list(self._block_ids)  # type: ignore[arg-type]
+        self._send("complete", lambda blob: blob.commit_block_list(self._block_ids))  # type: ignore[arg-type]
         return "checksum"
 
     def abort(self) -> None:
@@ -237,9 +235,15 @@ class AzureUpload(ObjectUpload):
         self._blocks_in_transfer.append(self._pool.submit(self._send_block, block_id, block))
 
     def _send_block(self, block_id: str, block: bytes) -> int:
-        with self._store.translate_errors(f"upload a block of {self._key}"):
-            self._store.get_blob_client(self._key).stage_block(block_id, block, validate_content=True)
+        self._send("upload a block of", lambda blob: blob.stage_block(block_id, block, validate_content=True))
         return len(block)
+
+    def _send(self, action: str, request: Callable[[BlobClient], object]) -> None:
+        def attempt() -> None:
+            with self._store.translate_errors(f"{action} {self._key}"):
+                request(self._store.get_blob_client(self._key))
+
+        retry_request(attempt)
 
     def _wait_for_blocks(self, remaining: int) -> None:
         """Wait until at most ``remaining`` blocks are in transfer."""

@@ -2,8 +2,8 @@
 
 A backend only talks to its server or file system; :class:`tasks.data.snapshots.stores.base.SnapshotStore` wraps it, and
 describes each method. A backend gets only valid keys, may list in any order, and may raise anything. It should raise a
-:class:`tasks.errors.StoreError` for each cause that it can explain, and ``StoreUnavailable`` if the task is
-worth a retry. Single requests are retried by the library that sends them.
+:class:`tasks.errors.StoreError` for each cause that it can explain, and ``StoreUnavailable`` if the request
+is worth a retry, which is left to the wrapper (:mod:`.retries`).
 """
 
 from __future__ import annotations
@@ -12,10 +12,12 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
+from functools import partial
 from time import monotonic
 from types import TracebackType
 from typing import NamedTuple, Protocol, Self, TypeVar
 
+from tasks.data.snapshots.stores.retries import ReadPosition, retry_request
 from tasks.errors import StoreCorrupt, StoreError
 
 T = TypeVar("T")
@@ -109,6 +111,8 @@ class StoreBackend(ABC):
     where: str
     #: Whether it is set to lock each object that it writes.
     locks_objects = False
+    #: Whether a server gets its requests. A file system that hangs has done its own retries.
+    has_server = True
 
     @abstractmethod
     def check_can_write(self) -> None:
@@ -123,8 +127,8 @@ class StoreBackend(ABC):
         """Write or replace a small object."""
 
     @abstractmethod
-    def read(self, key: str, start: int) -> Iterator[bytes]:
-        """Yield an object's content from a byte offset on; raise ``StoreMissing`` if it does not exist."""
+    def read(self, key: str, position: ReadPosition) -> Iterator[bytes]:
+        """Yield an object's content from a position on, as a generator; raise ``StoreMissing`` if it does not exist."""
 
     @abstractmethod
     def head(self, key: str) -> ObjectInfo | None:
@@ -182,7 +186,7 @@ def follow_listing_pages(store_name: str, read_page: Callable[[K | None], tuple[
     continuation: K | None = None
     used_continuations = set[K]()
     for _ in range(_MAX_LISTING_PAGES):
-        items, continuation = read_page(continuation)
+        items, continuation = retry_request(partial(read_page, continuation))
         yield from items
         if continuation is None:
             return

@@ -9,33 +9,23 @@ they are in a bucket or a file system. Listings contain only complete objects.
 from __future__ import annotations
 
 import re
-import shlex
 import traceback
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from contextlib import contextmanager, nullcontext, suppress
 from datetime import datetime
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import TypeVar
 
-from tasks.base.local.durable import remove_durably
-from tasks.base.local.state_dir import make_private_dir, write_file_atomically
+from tasks.base.contact import Contact
 from tasks.base.run import current_run
-from tasks.data.snapshots.format.manifest import is_snapshot_id
 from tasks.data.snapshots.stores.backend import FirstVersions, LifecycleProblem, StoreBackend
 from tasks.data.snapshots.stores.backend import ObjectInfo as ObjectInfo  # callers of a store need only this module
 from tasks.data.snapshots.stores.backend import ObjectUpload as ObjectUpload
-from tasks.errors import (
-    DirectoryMissing,
-    EtcdFlowsError,
-    PkiError,
-    StoreConflict,
-    StoreCorrupt,
-    StoreError,
-    StoreMissing,
-    StoreUnavailable,
-)
+from tasks.data.snapshots.stores.last_seen import LastSeenRecord
+from tasks.data.snapshots.stores.retries import ReadPosition, resume_reading, retry_request
+from tasks.errors import EtcdFlowsError, StoreConflict, StoreCorrupt, StoreError, StoreUnavailable
 
 T = TypeVar("T")
 
@@ -152,107 +142,39 @@ def _contain_errors(store_name: str, action: str) -> Iterator[None]:
         ) from None
 
 
+class _Requests:
+    """Sends the requests of one store: with retries, and with any exception as an error of that store."""
+
+    def __init__(self, store_name: str, *, has_server: bool) -> None:
+        self.store_name, self._contact = store_name, Contact(store_name) if has_server else None
+
+    @contextmanager
+    def watch(self, action: str) -> Iterator[None]:
+        """Note whether the server responds in the block; ``action`` is as in "can't ACTION"."""
+        contact = (
+            self._contact.watch(lambda error: isinstance(error, StoreUnavailable)) if self._contact else nullcontext()
+        )
+        with contact, _contain_errors(self.store_name, action):
+            yield
+
+    def send(self, action: str, request: Callable[[], T]) -> T:
+        with self.watch(action):
+            return retry_request(request) if self._contact else request()
+
+    def read(self, action: str, read: Callable[[ReadPosition], Iterator[bytes]], start: int) -> Iterator[bytes]:
+        with self.watch(action):
+            yield from resume_reading(read, start) if self._contact else read(ReadPosition(start))
+
+
 def _invalid_key_error(key: str, reason: str) -> StoreError:
     return StoreError(f"{key[:80]!r} can't be the key of an object: {reason}", state="nothing was touched")
-
-
-@dataclass(frozen=True)
-class LastSeenSnapshot:
-    """The newest snapshot that this machine has seen in a store."""
-
-    where: str  # the store's location at that time
-    id: str  # the snapshot's id; only the time of the upload if the id has a later time than that
-    mount: str = ""  # a directory's mount point; empty if that is / or unknown
-
-
-def _is_unused_mount_point(path: str) -> bool:
-    """Whether it is an empty directory. A record that was copied from another machine may name any other one."""
-    with suppress(OSError):
-        return bool(path) and not Path(path).is_mount() and not any(Path(path).iterdir())
-    return False
-
-
-class LastSeenRecord:
-    """The newest snapshot that this machine has listed in a store, recorded in a file.
-
-    Retention never removes that snapshot. So if the store has neither it nor a newer one, the store was emptied, or it
-    is a different one: a disk that is not mounted looks like an empty directory, or has an old copy of the store in the
-    directory below the mount. Disks that are swapped in rotation contain different snapshots, but have the same mount
-    point.
-
-    Args:
-        file: Path of the record, in the state directory; None to keep no record.
-        where: The cluster's directory in the store, or its location in a bucket.
-    """
-
-    def __init__(self, file: Path | None, store: str, where: str) -> None:
-        self.file, self._store, self._where, self._mount = file, store, where, ""
-
-    @property
-    def newest(self) -> LastSeenSnapshot | None:
-        """The recorded snapshot, or None. It is from an earlier location if the cluster file has changed since."""
-        with suppress(OSError, UnicodeDecodeError):
-            lines = self.file.read_text().split("\n") if self.file else [""]
-            return LastSeenSnapshot(*lines[:3]) if len(lines) > 2 else None
-        return None
-
-    def find_missing_snapshot(self, listed_ids: Iterable[str]) -> LastSeenSnapshot | None:
-        """Return the recorded snapshot if neither it nor a newer one is among the listed ids, else None."""
-        recorded, newest = self.newest, max(filter(is_snapshot_id, listed_ids), default="")
-        if recorded and (recorded.id > newest or (not newest and recorded.where == self._where)):
-            return recorded
-        return None
-
-    def remember(self, snapshot_id: str) -> None:
-        """Record a snapshot unless a newer one is recorded. Never raises: other code reports a read-only directory."""
-        recorded, updated = self.newest, LastSeenSnapshot(self._where, snapshot_id, self._mount)
-        if self.file is None or not snapshot_id or recorded == updated or (recorded and recorded.id > snapshot_id):
-            return
-        with suppress(OSError, PkiError):
-            if self.file.parent.parent.is_dir():  # a machine without a state directory keeps no record
-                make_private_dir(self.file.parent)
-            write_file_atomically(self.file, f"{self._where}\n{snapshot_id}\n{self._mount}\n".encode(), 0o600)
-
-    def forget(self, snapshot_id: str) -> None:
-        """Remove the record of a snapshot that is deleted on purpose."""
-        if self.file and (recorded := self.newest) and snapshot_id.startswith(recorded.id):
-            with suppress(OSError):
-                remove_durably(self.file)
-
-    def check_directory_mounted(self) -> None:
-        """Check that the directory has the recorded snapshot or a newer one, or is on another disk with snapshots.
-
-        Raises:
-            StoreMissing: Neither is the case, or the store's path in the cluster file does not exist.
-        """
-        directory, recorded, listed_ids = Path(self._where).resolve(), self.newest, list[str]()
-        if self.file and not (base := directory.parent).is_dir():
-            error_class = StoreMissing if recorded and _is_unused_mount_point(recorded.mount) else DirectoryMissing
-            raise error_class(
-                f"store {self._store}: {base} does not exist",
-                state="nothing was read or written",
-                remedy=f"mount its file system, correct the cluster file, or create it: mkdir {shlex.quote(str(base))}",
-            )
-        self._mount = next((str(path) for path in (directory, *directory.parents[:-1]) if path.is_mount()), "")
-        if recorded is None or recorded.where != self._where:
-            return
-        with suppress(FileNotFoundError, NotADirectoryError):
-            listed_ids = [path.stem for path in (directory / "manifests").iterdir()]
-        is_swapped_disk = listed_ids and self._mount and self._mount == recorded.mount
-        if self.find_missing_snapshot(listed_ids) and not is_swapped_disk:
-            raise StoreMissing(
-                f"store {self._store}: earlier snapshots are missing from {self._where}; the newest was {recorded.id}",
-                state="nothing was read or written",
-                remedy="mount its file system; if the disk is new, or the snapshots are permanently lost, delete this "
-                f"machine's record of them: rm {shlex.quote(str(self.file))}",
-            )
 
 
 class _CheckedUpload(ObjectUpload):
     """A backend's upload, which gets no more calls once it has failed, or was committed or aborted."""
 
-    def __init__(self, store_name: str, key: str, upload: ObjectUpload) -> None:
-        self._store_name, self._key, self._upload = store_name, key, upload
+    def __init__(self, requests: _Requests, key: str, upload: ObjectUpload) -> None:
+        self._requests, self._store_name, self._key, self._upload = requests, requests.store_name, key, upload
         self._has_ended = False
 
     @property
@@ -275,7 +197,7 @@ class _CheckedUpload(ObjectUpload):
     def commit(self, sha256: str) -> str:
         self._check_open()
         try:
-            with _contain_errors(self._store_name, f"complete {self._key}"):
+            with self._requests.watch(f"complete {self._key}"):
                 return self._upload.commit(sha256)
         finally:
             self.abort()
@@ -294,29 +216,31 @@ class _CheckedUpload(ObjectUpload):
 class VersionHistory:
     """A view of a store's objects as they were first written, including deleted and overwritten ones."""
 
-    def __init__(self, store: SnapshotStore, versions: FirstVersions) -> None:
+    def __init__(self, store: SnapshotStore, requests: _Requests, versions: FirstVersions) -> None:
+        self._send = requests.send
         self.name, self.where, self.in_time, self._versions = store.name, store.where, store.in_time, versions
 
     def list(self, prefix: str, after: str = "") -> Iterator[ObjectInfo]:
         """Yield the first version of each object whose key starts with the prefix and sorts behind ``after``."""
-        with _contain_errors(self.name, f"list the versions in {self.where}"):
-            yield from _filter_listing(self._versions.list(prefix, after), prefix)
+        action = f"list the versions in {self.where}"
+        yield from self._send(action, lambda: _sort_listing(self._versions.list(prefix, after), prefix))
 
     def get(self, key: str, limit: int = MAX_SMALL_OBJECT_BYTES) -> bytes:
         """Read the first version of an object of at most ``limit`` bytes."""
-        with _contain_errors(self.name, f"read the first version of {key}"):
-            return join_object_chunks(key, self._versions.read(require_object_key(key)), limit)
+        action = f"read the first version of {require_object_key(key)}"
+        return self._send(action, lambda: join_object_chunks(key, self._versions.read(key), limit))
 
     def recover(self, key: str) -> None:
         """Make the first version of an object the current one again. May be repeated."""
-        with _contain_errors(self.name, f"recover {key}"):
-            self._versions.recover(require_object_key(key))
+        self._send(f"recover {key}", partial(self._versions.recover, require_object_key(key)))
         _note_object_change(key)
 
 
-def _filter_listing(listed: Iterable[ObjectInfo], prefix: str) -> Iterator[ObjectInfo]:
+def _sort_listing(listed: Iterable[ObjectInfo], prefix: str) -> list[ObjectInfo]:
     """Leave out what no store has written, and what was not asked for: rclone resolves ``..`` in a prefix."""
-    return (entry for entry in listed if entry.key.startswith(prefix) and is_valid_object_key(entry.key))
+    entries = (entry for entry in listed if entry.key.startswith(prefix) and is_valid_object_key(entry.key))
+    # SeaweedFS and rclone have an order of their own.
+    return sorted(islice(entries, MAX_LISTED_OBJECTS + 1), key=lambda entry: entry.key)
 
 
 class SnapshotStore:
@@ -331,7 +255,7 @@ class SnapshotStore:
         self.record = LastSeenRecord(record_file, name, self.where)
         #: Why nothing may be removed; set when the catalog is read, see :mod:`tasks.data.snapshots.format.versions`.
         self.removal_error: StoreError | None = None
-        self._backend = backend
+        self._backend, self._requests = backend, _Requests(name, has_server=backend.has_server)
 
     def check_can_write(self) -> None:
         """Check what is known without a request: that there are credentials, or that the directory can be written."""
@@ -345,7 +269,7 @@ class SnapshotStore:
             size_hint: Expected bytes, to choose the size of parts; the actual size may differ.
         """
         with _contain_errors(self.name, f"start writing {key}"):
-            return _CheckedUpload(self.name, key, self._backend.upload(require_object_key(key), size_hint))
+            return _CheckedUpload(self._requests, key, self._backend.upload(require_object_key(key), size_hint))
 
     def put(self, key: str, content: bytes, *, only_new: bool = False) -> None:
         """Write a small object.
@@ -356,8 +280,7 @@ class SnapshotStore:
         """
         if only_new and self._is_known_to_exist(key):
             raise StoreConflict(f"store {self.name}: {key} exists already", state="the existing object is unchanged")
-        with _contain_errors(self.name, f"write {key}"):
-            self._backend.put(require_object_key(key), content)
+        self._requests.send(f"write {key}", partial(self._backend.put, require_object_key(key), content))
         _note_object_change(key)
 
     def get(self, key: str, limit: int = MAX_SMALL_OBJECT_BYTES) -> bytes:
@@ -371,21 +294,18 @@ class SnapshotStore:
 
     def read(self, key: str, start: int = 0) -> Iterator[bytes]:
         """Yield an object's content in chunks, from byte offset ``start`` on. Interrupted reads are resumed."""
-        return self._read_chunks(require_object_key(key), start)
+        return self._requests.read(f"read {key}", partial(self._backend.read, require_object_key(key)), start)
 
     def head(self, key: str) -> ObjectInfo | None:
         """Return an object's size and times, or None if it does not exist."""
-        with _contain_errors(self.name, f"check {key}"):
-            return self._backend.head(require_object_key(key))
+        return self._requests.send(f"check {key}", partial(self._backend.head, require_object_key(key)))
 
     def list(self, prefix: str) -> Iterator[ObjectInfo]:
         """Yield all objects whose key starts with the prefix, sorted by key.
 
         It ends after one more than :data:`MAX_LISTED_OBJECTS`; :func:`collect_listing` makes that an error.
         """
-        with _contain_errors(self.name, f"list {self.where}"):
-            entries = islice(_filter_listing(self._backend.list(prefix), prefix), MAX_LISTED_OBJECTS + 1)
-            yield from sorted(entries, key=lambda entry: entry.key)  # SeaweedFS and rclone have an order of their own
+        yield from self._requests.send(f"list {self.where}", lambda: _sort_listing(self._backend.list(prefix), prefix))
 
     def check_may_remove(self) -> None:
         """Check that this release may remove objects, according to the last reading of the catalog."""
@@ -395,8 +315,7 @@ class SnapshotStore:
     def delete(self, key: str) -> None:
         """Remove an object; no error if it does not exist."""
         self.check_may_remove()
-        with _contain_errors(self.name, f"remove {key}"):
-            self._backend.delete(require_object_key(key))
+        self._requests.send(f"remove {key}", partial(self._backend.delete, require_object_key(key)))
         _note_object_change(key)
 
     def delete_all(self, keys: Sequence[str], on_removed: Callable[[str], None] = lambda _key: None) -> None:
@@ -408,20 +327,18 @@ class SnapshotStore:
         for start in range(0, len(keys), _MAX_KEYS_PER_REMOVAL):
             batch = [require_object_key(key) for key in keys[start : start + _MAX_KEYS_PER_REMOVAL]]
             self.check_may_remove()
-            with _contain_errors(self.name, f"remove objects from {self.where}"):
-                removed = set(self._backend.delete_batch(batch) if len(batch) > 1 else ()).intersection(batch)
+            removed = self._delete_batch(batch) if len(batch) > 1 else set()
             for key in removed:
                 _note_object_change(key)
                 on_removed(key)
             for key in batch:
-                if key not in removed:  # a request of its own is retried, and its error is explained
+                if key not in removed:  # the error of a request of its own is explained
                     self.delete(key)
                     on_removed(key)
 
     def sweep(self, older_than: datetime) -> tuple[str, ...]:
         """Remove unfinished uploads that started before ``older_than``, and return their names."""
-        with _contain_errors(self.name, f"clean up {self.where}"):
-            return tuple(sorted(self._backend.sweep(older_than)))
+        return self._requests.send(f"clean up {self.where}", lambda: tuple(sorted(self._backend.sweep(older_than))))
 
     def originals(self, trusted: str | None = None) -> VersionHistory | None:
         """Return a view of the objects as they were first written; None if the store keeps no earlier versions.
@@ -431,12 +348,11 @@ class SnapshotStore:
                 one of them has signed are passed over.
         """
         versions = self._backend.open_first_versions(trusted)
-        return VersionHistory(self, versions) if versions else None
+        return VersionHistory(self, self._requests, versions) if versions else None
 
     def find_lifecycle_problem(self) -> LifecycleProblem | None:
         """Return what is wrong with the rules by which the server itself removes objects, or None."""
-        with _contain_errors(self.name, "read the lifecycle rules"):
-            return self._backend.find_lifecycle_problem()
+        return self._requests.send("read the lifecycle rules", self._backend.find_lifecycle_problem)
 
     def in_time(self, work: Callable[[], T]) -> T:
         """Call a function that sends many small requests, and return its result.
@@ -450,9 +366,9 @@ class SnapshotStore:
         with suppress(Exception):
             self._backend.close()
 
-    def _read_chunks(self, key: str, start: int) -> Iterator[bytes]:
-        with _contain_errors(self.name, f"read {key}"):
-            yield from self._backend.read(key, start)
+    def _delete_batch(self, keys: Sequence[str]) -> set[str]:
+        action = f"remove objects from {self.where}"
+        return self._requests.send(action, lambda: set(self._backend.delete_batch(keys))).intersection(keys)
 
     def _is_known_to_exist(self, key: str) -> bool:
         try:

@@ -32,6 +32,7 @@ from tasks.base.local.state_dir import may_create_files_in
 from tasks.base.messages import Command, Message, Wording
 from tasks.data.snapshots.stores.backend import ObjectInfo, ObjectUpload, StoreBackend
 from tasks.data.snapshots.stores.base import SnapshotStore, is_valid_object_key
+from tasks.data.snapshots.stores.retries import ReadPosition
 from tasks.errors import StoreCorrupt, StoreError, StoreMissing, StoreUnavailable
 
 _DISK_FULL_ERRNOS = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
@@ -198,6 +199,8 @@ class DirectoryBackend(StoreBackend):
         check_mounted: Raises if the directory is not the one that this machine has seen before.
     """
 
+    has_server = False
+
     def __init__(self, name: str, base: Path, folder: str, check_mounted: Callable[[], None]) -> None:
         self.name = name
         self._base, self._check_mounted = base, check_mounted
@@ -269,9 +272,9 @@ class DirectoryBackend(StoreBackend):
             upload.write(content)
             upload.commit(hashlib.sha256(content).hexdigest())
 
-    def read(self, key: str, start: int) -> Iterator[bytes]:
-        """Yield a file's content in chunks, from byte offset ``start`` on."""
-        return self._iterate_with_timeout(self._read_chunks(key, self._object_path(key), start), 1)
+    def read(self, key: str, position: ReadPosition) -> Iterator[bytes]:
+        """Yield a file's content in chunks."""
+        return self._iterate_with_timeout(self._read_chunks(key, self._object_path(key), position.offset), 1)
 
     def _read_chunks(self, key: str, path: PurePosixPath, start: int) -> Iterator[bytes]:
         with self.translate_errors(f"read {key}"):

@@ -1,4 +1,4 @@
-"""The kinds of stores. A new kind has a module in this package, a key in ``StoreSettings``, and a line here."""
+"""The kinds of stores. A new kind has a module in this package, its settings in the cluster file, and a line here."""
 
 from __future__ import annotations
 

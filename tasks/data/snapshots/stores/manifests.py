@@ -6,7 +6,8 @@ from contextlib import suppress
 
 from tasks.data.snapshots.format.manifest import Manifest, is_snapshot_id, manifest_from_json, manifest_key
 from tasks.data.snapshots.format.signing import is_signed_by, verify_signed_json
-from tasks.data.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES, LastSeenSnapshot, SnapshotStore, collect_listing
+from tasks.data.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES, SnapshotStore, collect_listing
+from tasks.data.snapshots.stores.last_seen import LastSeenSnapshot
 from tasks.errors import ManifestError, StoreCorrupt, StoreMissing
 
 

@@ -18,7 +18,7 @@ from tasks.machines.plans.phases import format_task_label
 
 
 def is_transient_store_error(error: BaseException) -> bool:
-    """Whether the store may respond the next time; the stores themselves retry single requests."""
+    """Whether the store may respond the next time; single requests were retried already."""
     return isinstance(error, StoreError) and error.transient
 
 

@@ -23,6 +23,7 @@ from tasks.base.config.snapshots import S3Settings
 from tasks.data.snapshots.format.signing import is_signed_by
 from tasks.data.snapshots.stores.backend import LifecycleProblem, StoreBackend, follow_listing_pages
 from tasks.data.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES, ObjectInfo, SnapshotStore, join_object_chunks
+from tasks.data.snapshots.stores.retries import ReadPosition, retry_request
 from tasks.data.snapshots.stores.s3_bucket import S3Bucket, read_s3_object
 from tasks.data.snapshots.stores.s3_errors import parse_s3_error_response
 from tasks.data.snapshots.stores.s3_lifecycle import find_lifecycle_problem, read_lifecycle_rules
@@ -80,7 +81,7 @@ class OriginalObjectVersions:
         Raises:
             StoreMissing: No version of the object is left.
         """
-        return read_s3_object(self._bucket, key, version=self._first_version_id(key))
+        return read_s3_object(self._bucket, key, ReadPosition(), self._first_version_id(key))
 
     def recover(self, key: str) -> None:
         """Make the first version of an object the current one again. May be repeated."""
@@ -109,7 +110,9 @@ class OriginalObjectVersions:
         return versions[0].id
 
     def _read_version(self, key: str, version_id: str) -> bytes:
-        return join_object_chunks(key, read_s3_object(self._bucket, key, version=version_id), MAX_SMALL_OBJECT_BYTES)
+        return join_object_chunks(
+            key, read_s3_object(self._bucket, key, ReadPosition(), version_id), MAX_SMALL_OBJECT_BYTES
+        )
 
 
 class S3Store(SnapshotStore):
@@ -141,9 +144,9 @@ class S3Backend(StoreBackend):
         """Write a small object."""
         put_single_part_object(self._bucket, key, content, large=False)
 
-    def read(self, key: str, start: int) -> Iterator[bytes]:
-        """Yield an object's content in chunks, from byte offset ``start`` on."""
-        return read_s3_object(self._bucket, key, start)
+    def read(self, key: str, position: ReadPosition) -> Iterator[bytes]:
+        """Yield an object's content in chunks."""
+        return read_s3_object(self._bucket, key, position)
 
     def head(self, key: str) -> ObjectInfo | None:
         """Return an object's size, time and (if the credentials may read it) lock expiry; None if it is missing."""
@@ -206,7 +209,7 @@ class S3Backend(StoreBackend):
     def _shows_versions(self) -> bool:
         """Whether a listing shows that the bucket keeps versions; to ask for its setting needs another permission."""
         with suppress(StoreError):  # the catalog reports that
-            response = self._request_listing("list_object_versions", "", {})
+            response = retry_request(lambda: self._request_listing("list_object_versions", "", {}))
             items = (*response.get("Versions", ()), *response.get("DeleteMarkers", ()))
             return any(item.get("VersionId", "null") != "null" or item.get("IsLatest") is False for item in items)
         return False

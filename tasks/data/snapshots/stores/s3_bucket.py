@@ -5,12 +5,10 @@ from __future__ import annotations
 import base64
 import hashlib
 import os
-import random
 import re
 import threading
-import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import AbstractContextManager, closing, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
@@ -18,12 +16,11 @@ from urllib.parse import quote, urlencode, urlsplit
 
 from tasks.base.config.secrets import resolve_secret
 from tasks.base.config.snapshots import S3Settings
-from tasks.base.contact import Contact
 from tasks.data.snapshots.stores.connections import find_ca_bundle
+from tasks.data.snapshots.stores.retries import ReadPosition
 from tasks.data.snapshots.stores.s3_errors import parse_s3_error_response, translate_s3_errors
-from tasks.errors import StoreConflict, StoreCorrupt, StoreUnavailable
+from tasks.errors import StoreConflict, StoreCorrupt
 
-_REQUEST_ATTEMPTS = 6  # with waits of up to 1, 2, 4, 8, 16 s (botocore's standard mode); about 15 s on average
 _CONNECT_TIMEOUT = 5.0
 _READ_TIMEOUT = 60.0  # seconds without a byte
 #: S3 and the services that issue credentials, as botocore's list of endpoints calls them.
@@ -75,7 +72,7 @@ def make_s3_client(settings: S3Settings, credentials: dict[str, str]) -> Any:
         read_timeout=_READ_TIMEOUT,
         max_pool_connections=_MAX_CONNECTIONS,
         tcp_keepalive=True,
-        retries={"mode": "standard", "total_max_attempts": _REQUEST_ATTEMPTS},
+        retries={"mode": "standard", "total_max_attempts": 1},  # see .retries
         # See design.md#s3-requests, and _replace_checksums_by_md5.
         request_checksum_calculation="when_required",
         response_checksum_validation="when_required",
@@ -133,10 +130,6 @@ class S3Bucket:
     _cached_client: Any = None
     _credentials_hash: int = 0  # hash of the client's credentials
     _lock: threading.Lock = field(default_factory=threading.Lock, repr=False)
-    _contact: Contact = field(init=False, repr=False, compare=False)
-
-    def __post_init__(self) -> None:
-        self._contact = Contact(self.store)
 
     @property
     def key_prefix(self) -> str:
@@ -153,16 +146,11 @@ class S3Bucket:
         """Whether the server is Amazon's, through any kind of endpoint: VPC, FIPS, dual-stack."""
         return ".amazonaws." in (urlsplit(self._get_client().meta.endpoint_url).hostname or "")
 
-    @contextmanager
-    def translate_errors(self, action: str) -> Iterator[None]:
+    def translate_errors(self, action: str) -> AbstractContextManager[None]:
         """Turn boto3's exceptions into a :class:`tasks.errors.StoreError` that names this bucket."""
         bucket, region = self.settings.bucket, self.settings.region
         endpoint = self.settings.endpoint or f"AWS ({region})"
-        with (
-            self._contact.watch(lambda error: isinstance(error, StoreUnavailable)),
-            translate_s3_errors(dict(store=self.store, bucket=bucket, endpoint=endpoint, region=region), action),
-        ):
-            yield
+        return translate_s3_errors(dict(store=self.store, bucket=bucket, endpoint=endpoint, region=region), action)
 
     def check_credentials(self) -> None:
         """Sign a request without sending it, which fails if there are no credentials."""
@@ -170,7 +158,7 @@ class S3Bucket:
             self._get_client().generate_presigned_url("head_bucket", {"Bucket": self.settings.bucket})
 
     def call(self, operation: str, **params: Any) -> dict[str, Any]:
-        """Send a request for this bucket and return the response; botocore retries temporary errors.
+        """Send a request for this bucket and return the response.
 
         A rejected request is repeated if the credentials have changed: temporary ones expire during a run.
 
@@ -282,14 +270,10 @@ def encode_checksum_header(digest: bytes) -> str:
 
 
 S3_READ_CHUNK_BYTES = 1 << 20
-_READ_ATTEMPTS = 6  # in a row, without receiving a byte
-_FIRST_WAIT = 0.5  # seconds; doubled each time
 
 
-def read_s3_object(bucket: S3Bucket, key: str, start: int = 0, version: str = "") -> Iterator[bytes]:
-    """Yield an object's content in chunks, from byte offset ``start`` on. Interrupted reads are resumed.
-
-    ``If-Match`` makes sure that a resumed read continues with the same object.
+def read_s3_object(bucket: S3Bucket, key: str, position: ReadPosition, version: str = "") -> Iterator[bytes]:
+    """Yield an object's content in chunks; ``If-Match`` makes sure that a resumed read continues with the same object.
 
     Args:
         version: Version id; empty for the current version.
@@ -297,33 +281,19 @@ def read_s3_object(bucket: S3Bucket, key: str, start: int = 0, version: str = ""
     Raises:
         StoreMissing: The object does not exist.
         StoreCorrupt: The object was replaced while it was read.
-        StoreUnavailable: Several attempts in a row received no data.
     """
-    position, etag, failures = start, "", 0
-    while True:
-        try:
-            with bucket.translate_errors(f"read {key}"):
-                response = _request_remaining_bytes(bucket, key, position, etag, version)
-                if response is None:
-                    return
-                etag = response["ETag"]
+    try:
+        with bucket.translate_errors(f"read {key}"):
+            if response := _request_remaining_bytes(bucket, key, position.offset, position.etag, version):
+                position.etag = response["ETag"]
                 with closing(response["Body"]) as body:
-                    for chunk in body.iter_chunks(S3_READ_CHUNK_BYTES):
-                        position += len(chunk)
-                        failures = 0
-                        yield chunk
-            return
-        except StoreConflict as error:
-            raise StoreCorrupt(
-                f"store {bucket.store}: {key} was replaced while it was read",
-                state="the incomplete data was discarded",
-                remedy="find out what else writes to the bucket, then run again",
-            ) from error
-        except StoreUnavailable:
-            failures += 1
-            if failures == _READ_ATTEMPTS:
-                raise
-            time.sleep(_FIRST_WAIT * 2 ** (failures - 1) * random.uniform(0.5, 1.5))  # noqa: S311 - jitter
+                    yield from body.iter_chunks(S3_READ_CHUNK_BYTES)
+    except StoreConflict as error:
+        raise StoreCorrupt(
+            f"store {bucket.store}: {key} was replaced while it was read",
+            state="the incomplete data was discarded",
+            remedy="find out what else writes to the bucket, then run again",
+        ) from error
 
 
 def _request_remaining_bytes(

@@ -11,6 +11,7 @@ from xml.etree import ElementTree
 
 from tasks.base.config.snapshots import S3_ARCHIVE_CLASSES
 from tasks.data.snapshots.stores.backend import LifecycleProblem
+from tasks.data.snapshots.stores.retries import retry_request
 from tasks.data.snapshots.stores.s3_bucket import RAW_BODY, S3Bucket
 from tasks.data.snapshots.stores.s3_errors import parse_s3_error_response
 from tasks.errors import StoreError
@@ -28,9 +29,13 @@ _NONCURRENT_CONDITIONS = ("DaysSinceNoncurrentTime", "NoncurrentTimeBefore", "Nu
 
 def read_lifecycle_rules(bucket: S3Bucket) -> list[LifecycleRule] | None:
     """Return the rules of a bucket; None if the server or the credentials don't allow to read them."""
-    try:
+
+    def request() -> dict[str, Any]:
         with bucket.translate_errors("read the lifecycle rules"):
-            response = bucket.call("get_bucket_lifecycle_configuration")
+            return bucket.call("get_bucket_lifecycle_configuration")
+
+    try:
+        response = retry_request(request)
     except StoreError as error:
         error_response = parse_s3_error_response(error.__cause__)
         return [] if error_response and error_response.code == "NoSuchLifecycleConfiguration" else None

@@ -12,24 +12,21 @@ import hashlib
 import threading
 from concurrent.futures import Future, wait
 from contextlib import suppress
+from functools import partial
 from typing import Any
-
-import tenacity
 
 from tasks.data.snapshots.stores.backend import check_sent_data
 from tasks.data.snapshots.stores.base import ObjectUpload
+from tasks.data.snapshots.stores.retries import resume_reading, retry_request, retry_upload_request
 from tasks.data.snapshots.stores.s3_bucket import S3Bucket, encode_checksum_header, md5_digest, read_s3_object
 from tasks.data.snapshots.stores.s3_errors import parse_s3_error_response
-from tasks.errors import StoreCorrupt, StoreError, StoreUnavailable
+from tasks.errors import StoreCorrupt, StoreError
 from tasks.machines.parallel import ContextThreadPool
 
 MIN_PART_BYTES = 5 << 20
 MAX_UPLOAD_PARTS = 10_000
 #: Parts in transfer at a time. More need more memory, and are no faster, since Python can't supply more data.
 PARALLEL_UPLOAD_PARTS = 3
-_RETRY_SECONDS = 180.0  # seconds to retry a part while the server does not respond, or receives damaged bytes
-_MIN_ATTEMPTS = 3  # minimum, however long they take
-_RETRY_WAIT = tenacity.wait_exponential_jitter(1, 20)  # seconds between two attempts
 _ABORT_GRACE_SECONDS = 20.0  # seconds to wait for parts in transfer when the upload is aborted
 
 
@@ -74,15 +71,6 @@ class S3Upload(ObjectUpload):
         self._part_futures: list[Future[tuple[str, bytes]]] = []
         self._error: BaseException | None = None
         self._stop = threading.Event()
-        self._with_retries = tenacity.Retrying(
-            # The network may damage data too, so a checksum mismatch is retried.
-            retry=tenacity.retry_if_exception_type((StoreUnavailable, StoreCorrupt)),
-            stop=(tenacity.stop_after_delay(_RETRY_SECONDS) & tenacity.stop_after_attempt(_MIN_ATTEMPTS))
-            | tenacity.stop_when_event_set(self._stop),
-            wait=_RETRY_WAIT,
-            sleep=tenacity.sleep_using_event(self._stop),
-            reraise=True,
-        )
 
     def write(self, data: bytes) -> None:
         """Buffer bytes, and send each part as soon as it is full."""
@@ -104,7 +92,7 @@ class S3Upload(ObjectUpload):
         if self._bucket.settings.lock != "none":
             # The lock period starts now, at the end of the upload.
             lock = {"Mode": self._bucket.settings.lock.upper(), "RetainUntilDate": self._bucket.object_lock_expiry()}
-            self._bucket.call_on_object("put_object_retention", self._key, "lock", Retention=lock)
+            self._send("put_object_retention", "lock", Retention=lock)
         return self._verify(sha256, etag, response)
 
     def abort(self) -> None:
@@ -113,10 +101,15 @@ class S3Upload(ObjectUpload):
         self._pool.shutdown(wait=False, cancel_futures=True)
         if self._upload_id is not None:
             # A part that arrives after the abort would stay (S3 API, AbortMultipartUpload).
-            wait(self._part_futures, timeout=_ABORT_GRACE_SECONDS)
-            self._bucket.call_on_object(
-                "abort_multipart_upload", self._key, "abort the upload of", UploadId=self._upload_id
-            )
+            wait([future for future in self._part_futures if not future.cancelled()], timeout=_ABORT_GRACE_SECONDS)
+            self._send("abort_multipart_upload", "abort the upload of", UploadId=self._upload_id)
+
+    def _send(self, operation: str, action: str, **params: Any) -> dict[str, Any]:
+        return retry_request(partial(self._bucket.call_on_object, operation, self._key, action, **params))
+
+    def _send_patiently(self, operation: str, action: str, **params: Any) -> dict[str, Any]:
+        request = partial(self._bucket.call_on_object, operation, self._key, action, **params)
+        return retry_upload_request(request, self._stop)
 
     def _raise_error_of_part(self) -> None:
         if self._error is not None:
@@ -131,7 +124,7 @@ class S3Upload(ObjectUpload):
         self._raise_error_of_part()
         if self._upload_id is None:
             params = self._bucket.new_object_params(data=True)
-            response = self._bucket.call_on_object("create_multipart_upload", self._key, "start uploading", **params)
+            response = self._send("create_multipart_upload", "start uploading", **params)
             self._upload_id = str(response["UploadId"])
         self._part_futures.append(self._pool.submit(self._send_part, len(self._part_futures) + 1, data))
 
@@ -140,9 +133,7 @@ class S3Upload(ObjectUpload):
         try:
             md5, action = md5_digest(data), f"upload part {number} of"
             part = {"UploadId": self._upload_id, "PartNumber": number, "ContentMD5": encode_checksum_header(md5)}
-            response = self._with_retries(
-                self._bucket.call_on_object, "upload_part", self._key, action, Body=data, **part
-            )
+            response = self._send_patiently("upload_part", action, Body=data, **part)
             with self._sent_lock:
                 self.sent += len(data)
             return str(response["ETag"]), md5
@@ -157,7 +148,7 @@ class S3Upload(ObjectUpload):
     def _put_as_single_part(self, sha256: str) -> tuple[str, dict[str, Any]]:
         data = b"".join(self._buffer)
         check_sent_data(self._bucket.store, self._key, hashlib.sha256(data).hexdigest(), sha256)
-        response = put_single_part_object(self._bucket, self._key, data, large=True)
+        response = retry_request(partial(put_single_part_object, self._bucket, self._key, data, large=True))
         self.sent = len(data)
         return md5_digest(data).hex(), response
 
@@ -167,10 +158,9 @@ class S3Upload(ObjectUpload):
         self._raise_error_of_part()
         parts = [future.result() for future in self._part_futures]
         part_list = {"Parts": [{"PartNumber": number, "ETag": etag} for number, (etag, _) in enumerate(parts, 1)]}
-        request = ("complete_multipart_upload", self._key, "complete")
         try:
-            response = self._with_retries(
-                self._bucket.call_on_object, *request, UploadId=self._upload_id, MultipartUpload=part_list
+            response = self._send_patiently(
+                "complete_multipart_upload", "complete", UploadId=self._upload_id, MultipartUpload=part_list
             )
         except StoreError as error:
             error_response = parse_s3_error_response(error.__cause__)
@@ -192,7 +182,7 @@ class S3Upload(ObjectUpload):
         if "kms" in str(metadata.get("ServerSideEncryption", "")) and self._bucket.is_amazon:
             return "checksum"  # Amazon has compared each part's MD5; with a KMS key, the ETag is not an MD5
         hasher = hashlib.sha256()
-        for chunk in read_s3_object(self._bucket, self._key):
+        for chunk in resume_reading(partial(read_s3_object, self._bucket, self._key)):
             hasher.update(chunk)
             self.progress()
         if hasher.hexdigest() != sha256:
@@ -201,7 +191,7 @@ class S3Upload(ObjectUpload):
 
     def _read_metadata(self, response: dict[str, Any]) -> dict[str, Any]:
         try:
-            metadata = self._bucket.head(self._key)
+            metadata = retry_request(partial(self._bucket.head, self._key))
         except StoreError:
             if "ETag" not in response:
                 raise
@@ -215,7 +205,7 @@ class S3Upload(ObjectUpload):
 
     def _discard_damaged_object(self, reason: str) -> StoreCorrupt:
         with suppress(StoreError):
-            self._bucket.call_on_object("delete_object", self._key, "remove")
+            self._send("delete_object", "remove")
         return StoreCorrupt(
             f"store {self._bucket.store}: {self._bucket.where} has a damaged copy of {self._key}: {reason}",
             state="it was removed",
