@@ -54,6 +54,7 @@ class OldDataDir:
         timeline: Number of its timeline; 0 if unknown.
         source: What it was made from, in words; empty if unknown.
         was_used: Whether etcd has ever run with it.
+        has_data: Whether it has a log or a database, as one does that a restore has only prepared.
     """
 
     path: str
@@ -62,6 +63,7 @@ class OldDataDir:
     timeline: int = 0
     source: str = ""
     was_used: bool = True
+    has_data: bool = True
 
 
 @dataclass(frozen=True)
@@ -154,7 +156,8 @@ def list_old_data_dirs(shell: Shell, facts: HostFacts) -> tuple[OldDataDir, ...]
                 last_written=int(time_line),
                 timeline=timeline.number if timeline else 0,
                 source=_describe_source(timeline.source) if timeline else "",
-                was_used=directory.has_data,
+                was_used=directory.has_data and not directory.prepared,
+                has_data=directory.has_data,
             )
             describe_old_data_dir(old_dir)  # raises here, with the host's name, if the time is out of range
             old_dirs.append(old_dir)
@@ -225,7 +228,7 @@ def plan_old_data_storage(pruning: DataDirPruning, accept: Collection[str]) -> P
     for host_name in pruning.old_dirs:
         for old_dir in pruning.dirs_to_remove(host_name):
             path = old_dir.path
-            if not old_dir.was_used or is_directory_stored(
+            if not old_dir.has_data or is_directory_stored(
                 f"{host_name}:{path}", old_dir.last_written, pruning.snapshots
             ):
                 continue

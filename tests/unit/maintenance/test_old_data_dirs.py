@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 import subprocess
+from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -14,18 +16,26 @@ from flows.reports.members import PruneDataDirsReport
 from tasks.data.cluster.state import build_cluster_state
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import Refused
+from tasks.machines.hosts.facts import DataDir
 from tasks.machines.install.data_dirs import RemoveOldDataDirs, remove_data_dirs_script
 from tasks.machines.ssh.scripts import SCRIPT_FUNCTIONS
-from tasks.operations.maintenance.old_data_dirs import DataDirPruning, OldDataDir, require_verified_backup
+from tasks.operations.maintenance.old_data_dirs import (
+    DataDirPruning,
+    OldDataDir,
+    list_old_data_dirs,
+    plan_old_data_storage,
+    require_verified_backup,
+)
 from tasks.operations.shared_steps.store_data_dirs import StoreDataDirAsSnapshot
 from tests.support.config import etcd_specs as specs
+from tests.support.hosts.simulation import bare_host_facts
 from tests.support.restore.sources import TIMELINE_NUMBER, make_cluster, make_restored_data
 from tests.support.snapshots.store_builder import NOW, add_stored_snapshot, read_store_catalog
 
 CLUSTER = make_cluster(1)
 (HOST,) = CLUSTER.hosts
 OLD = tuple(OldDataDir(f"/data/{n}", 1 << 20, NOW.timestamp() - 60 * n, n) for n in (1, 2, 3))
-UNUSED = OldDataDir("/data/9", 1 << 20, 0.0, 9, was_used=False)
+UNUSED = OldDataDir("/data/9", 1 << 20, 0.0, 9, was_used=False, has_data=False)
 
 
 @pytest.mark.parametrize(
@@ -52,6 +62,17 @@ def test_the_newest_stay_and_the_others_are_stored_first(
     assert [action.path for action in actions if isinstance(action, StoreDataDirAsSnapshot)] == stored
     assert [list(action.paths) for action in actions if isinstance(action, RemoveOldDataDirs)] == [removed]
     assert any("2.0 MiB of old data is kept (--keep 2)" in note for note in plan.notes) == (keep == 2)
+
+
+def test_a_prepared_directory_is_not_kept_in_place_of_the_previous_data() -> None:
+    """A restore that was interrupted has left it, after the previous data was last written."""
+    directories = (DataDir("/data/1", log=True, database=True), DataDir("/data/2", True, True, prepared=True))
+    facts = bare_host_facts(CLUSTER, HOST)
+    facts = replace(facts, data_dir=replace(facts.data_dir, path="/data/3", all=directories))
+    shell = Mock(host=HOST, **{"run.return_value.text": "4 /data/1\n100\n4 /data/2\n200\n"})
+    pruning = DataDirPruning(build_cluster_state(CLUSTER, {}), {HOST.name: list_old_data_dirs(shell, facts)}, keep=1)
+    assert [old_dir.path for old_dir in pruning.dirs_to_keep(HOST.name)] == ["/data/1"]
+    assert [step.name for step in plan_old_data_storage(pruning, ()).steps] == ["store-2"]
 
 
 def test_the_data_in_use_must_have_a_verified_backup(tmp_path: Path) -> None:
