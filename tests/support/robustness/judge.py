@@ -67,7 +67,7 @@ class Judge:
         self._destroyed: set[Write] = set()  # faults have left no copy from which they can be restored
         self._traceless: set[Write] = set()  # destroyed so that the product can't know of them
         self._before_reset: set[Write] = set()  # acknowledged before a reset, and not yet reported as missing
-        self._hidden: set[Write] = set()  # undone by a reset that a compaction has hidden
+        self._hidden: set[Write] = set()  # undone by a reset that a compaction has hidden, and that no key shows
         self._announced: set[Write] = set()  # a statement has covered their loss
         self._to_store: set[Write] = set()  # given up, and not yet seen in a snapshot
         self._is_split = False  # whether there was a traceless fault
@@ -409,16 +409,21 @@ class Judge:
 def _find_hidden_writes(observation: SiteObservation) -> set[Write]:
     """The writes of snapshots that no member has, if a member has passed their revision and compacted since.
 
-    After a reset of all members, neither revisions nor hashes show them then. Keys may, but the judge does not
-    require that (design.md#robustness).
+    After a reset of all members, neither revisions nor hashes show them then. But a key does that was written after the
+    reset, at a revision that the snapshot has, too (design.md#robustness).
     """
     member_copies = observation.member_copies.values()
     passed_snapshots = [
         snapshot
         for snapshot in observation.snapshots
         if any(copy.revision >= snapshot.revision and copy.compacted != snapshot.compacted for copy in member_copies)
+        and not any(_has_contradicting_key(copy, snapshot) for copy in member_copies)
     ]
     return collect_writes(passed_snapshots) - collect_logged_writes(member_copies)
+
+
+def _has_contradicting_key(copy: Copy, snapshot: Copy) -> bool:
+    return any(snapshot.revision >= revision != snapshot.applied.get(write) for write, revision in copy.applied.items())
 
 
 def _collect_writes_of_most(observation: SiteObservation, member_count: int) -> set[Write]:

@@ -14,7 +14,7 @@ from typing import Any
 from tests.support.cli.cluster_cli import CliResult, join_advice, list_alternatives
 from tests.support.robustness.client import RecordingClient
 from tests.support.robustness.faults import UNREACHABLE
-from tests.support.robustness.health import is_not_compared
+from tests.support.robustness.health import has_skipped_backups, is_not_compared
 from tests.support.robustness.judge import OutsideChange
 from tests.support.robustness.recorder import Recorder, format_point, is_error
 from tests.support.robustness.rules import Rule, Violation
@@ -155,12 +155,14 @@ class Operator:
     def check(self) -> ReportedAdvice:
         """Run check-cluster, and then with ``--deep`` if it reports no problem, but has not compared all data.
 
-        That is the remedy for data that was not compared. For large databases, it also stands for the daily run that
-        finds differences in the revisions since the last compaction.
+        That is the remedy for data that was not compared. It also stands for the daily run, which compares the keys
+        with the newest backup, and finds differences of large databases in the revisions since the last compaction.
         """
         command = ("check-cluster", str(self._site.product.file))
         result = self.run(command)
-        if result.code == 0 and (self._site.is_large or is_not_compared(result.json)):
+        if result.code == 0 and (
+            self._site.is_large or is_not_compared(result.json) or has_skipped_backups(result.json)
+        ):
             result = self.run((*command, "--deep"))
         if result.code == 0 and is_not_compared(result.json):
             return ReportedAdvice(False, "the members' data is not compared, even with --deep", [])

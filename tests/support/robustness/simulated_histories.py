@@ -370,12 +370,20 @@ def check_split_cluster(site: Simulation, *, options: str = "", text: str = "the
         report.update(describe_healthy_cluster(text))
 
 
-def check_after_reset_of_all(site: Simulation, *, later_writes: int = 15, compacted: int = 22) -> None:
-    """The documented limit: the cluster has passed the revision of the newest backup, and has been compacted."""
+def check_after_reset_of_all(
+    site: Simulation, *, revision: int = 20, later_writes: int = 5, compacted: int = 22
+) -> None:
+    """The documented limit: the cluster has passed the revision of the newest backup, and has been compacted.
+
+    Args:
+        revision: Up to this one, all keys that were written after the reset are deleted again.
+    """
     site.write(10)
     site.store("new", FIRST)
     with site.fault(is_traceless=True, is_reset=True):
         site.switch("backup", "/1")
+    for name in (FIRST, SECOND, THIRD):
+        site.change(name, revision=revision)
     site.write(later_writes)
     for name in (FIRST, SECOND, THIRD):
         site.change(name, compacted=compacted)
