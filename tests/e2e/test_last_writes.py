@@ -134,7 +134,7 @@ def test_the_deletions_of_a_leader_that_was_cut_off_are_named_and_not_applied(
     check(cluster, "healthy")
 
 
-def test_logs_whose_databases_are_lost_are_not_called_damaged(cluster: RunningCluster) -> None:
+def test_logs_whose_databases_are_lost_continue_the_backup(cluster: RunningCluster) -> None:
     product, hosts = cluster.product, cluster.hosts
     product.run_ok("snapshot-backup")
     write_keys(hosts[0], "logged", 20)
@@ -147,6 +147,7 @@ def test_logs_whose_databases_are_lost_are_not_called_damaged(cluster: RunningCl
         host.exec(f"until [ -s {directory}/member/snap/db ]; do sleep 0.1; done; sleep 1")
     loss = product.run_ok("disaster-restore", *CONFIRM).json["loss"]
     assert [copy["reason"] for copy in loss["unknown"]] == ["no-database"] * 3
-    assert list_changes(loss) == ("no-database", {f"put logged/{number}" for number in range(1, 21)})
+    assert list_changes(loss) == (None, {f"put logged/{number}" for number in range(1, 21)})
+    assert count_keys(hosts[0], "logged") == 20
     assert not [statement for statement in loss["statements"] if statement.startswith("lost: no")]
     check(cluster, "healthy")

@@ -2,8 +2,8 @@
 
 etcd acknowledges a write once a majority has logged it, and records the commit only later. Raft would commit these
 entries if that member were elected, so a restore applies them, too (design.md#last-writes). Copies are compared, chosen
-and stored without them. Of the logs that continue the restored data, the longest is applied, without changes of
-members, unless:
+and stored without them. A log continues the restored data if it has that data's last entry, even if its own database is
+lost: then it has all writes since a backup. Of such logs, the longest is applied, without changes of members, unless:
 
 * another copy of that cluster has a later committed revision or entry, as if the member was cut off;
 * another log has other entries there, so that at most one of the two was committed;
@@ -60,11 +60,12 @@ def find_later_copy(data: DataCopy, copies: Iterable[DataCopy]) -> DataCopy | No
 
 def find_obstacle(tail: LogTail, position: LogPosition, all_tails: Iterable[LogTail]) -> TailObstacle | None:
     """Return why a log can't be applied to data at a position, according to the logs; None if it can. Pure."""
-    if not tail.applied_index:
-        return TailObstacle("no-database")
     entries = tail.log.entries
     last_entry = entries.get(position.last_index)
-    if tail.applied_index != position.last_index and (last_entry is None or last_entry.term != position.term):
+    has_last_entry = last_entry is not None and last_entry.term == position.term
+    if not has_last_entry and not tail.applied_index:
+        return TailObstacle("no-database")
+    if not has_last_entry and tail.applied_index != position.last_index:
         return TailObstacle("other-data")
     if not tail.log.has_all_entries_after(position.last_index):
         return TailObstacle("gap")
@@ -127,12 +128,7 @@ def apply_last_writes(
         SnapshotError: This machine lacks disk space or memory.
     """
     position = get_log_position(source)
-    obstacles = dict[str, TailObstacle | None]()
-    for tail in tails:
-        if obstacle and tail.applied_index:
-            obstacles[tail.where] = obstacle
-        else:
-            obstacles[tail.where] = find_obstacle(tail, position, tails)
+    obstacles = {tail.where: obstacle or find_obstacle(tail, position, tails) for tail in tails}
 
     applicable_tails = [tail for tail in tails if obstacles[tail.where] is None]
     longest = max(applicable_tails, key=lambda tail: (tail.log.last_index, tail.where == source.name), default=None)

@@ -27,7 +27,7 @@ _UNREAD_REASONS: dict[UnreadReason, str] = {
     "no-data": "the data is gone",
     "outdated": "the data was replaced with other or older data",
     "damaged": "the data is damaged",
-    "no-database": "the database was lost or replaced, and the write-ahead log can't be replayed without it",
+    "no-database": "the database was lost or replaced, and only the write-ahead log is left",
     "damaged-log": "the write-ahead log, which has the last writes, is damaged or incomplete",
     "no-log": "the write-ahead log, which has the last writes, is missing",
     "not-read": "the data was not read",
@@ -43,7 +43,7 @@ _LOG_OBSTACLES: dict[LogObstacle, str] = {
     "later-data": "{name} has later data",
     "other-entries": "the log of {name} has other entries there",
     "gap": "that log has a gap",
-    "no-database": "its database is lost or damaged",
+    "no-database": "its database is lost or damaged, and the log does not continue the restored data",
     "replay-failed": "etcd fails when it applies them",
 }
 _AUTH_LINES: dict[AuthLoss, LossLine] = {

@@ -24,7 +24,9 @@ CASES = {
     "its member is behind, and has logged the last entry of the data": (make_tail(9, "2222"), [], None),
     "its member is behind, and has logged another entry there": (make_tail(9, "1111"), [], TailObstacle("other-data")),
     "it has a gap": (make_tail(10, "22-2"), [], TailObstacle("gap")),
-    "its database is lost": (make_tail(0, "2222"), [], TailObstacle("no-database")),
+    "its database is lost": (make_tail(0, "2222"), [], None),
+    "its database is lost, and it starts later": (make_tail(0, "--22"), [], TailObstacle("no-database")),
+    "its database is lost, and it has another entry there": (make_tail(0, "3333"), [], TailObstacle("no-database")),
     "another log has a part of it": (make_tail(10, "2222"), [make_tail(10, "222", "b")], None),
     "a later leader has replaced it": (
         make_tail(10, "2222"),

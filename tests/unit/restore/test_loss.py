@@ -28,7 +28,7 @@ ORIGIN = RestoredOrigin("s0", "s0", 0.0)
 UNKNOWN = "unknown: whether {} had further writes: {}"
 NOT_COMPARED = "unknown: whether {} had other writes: that data is not newer, but could not be compared"
 KEPT = "lost: none of the writes that {} had applied"
-NO_DATABASE = "the database was lost or replaced, and the write-ahead log can't be replayed without it"
+NO_DATABASE = "the database was lost or replaced, and only the write-ahead log is left"
 RESET = "the data may lack writes of a backup, as after a reset; nothing shows what was written after snapshot b1"
 LAST_WRITES = LoggedWrites(
     "a:/data", frozenset({(8, 2), (9, 2)}), (LoggedChange("put", b"/x"), LoggedChange("delete-range", b"/y"))
