@@ -9,6 +9,7 @@ In a checkout, also: ``flows/rotate_ca.py:rotate_ca``
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 from datetime import UTC, datetime
 
@@ -26,7 +27,9 @@ from tasks.data.cluster.locking import cluster_lock
 from tasks.data.cluster.needs import check_needs
 from tasks.data.cluster.state import ClusterState
 from tasks.errors import raise_if_errors
+from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.pki.plan import plan_certificates
+from tasks.machines.pki.renewal import decide_cluster_ca
 from tasks.machines.pki.rotation_files import (
     CaRotation,
     prepare_rotation_stage,
@@ -37,6 +40,7 @@ from tasks.machines.pki.rotation_files import (
 from tasks.machines.plans.model import Plan, make_plan
 from tasks.machines.plans.render import publish_plan
 from tasks.operations.certificates import rotation as ca_rotation
+from tasks.operations.certificates.applications import list_application_notes
 from tasks.operations.certificates.renewal import publish_certificate_metrics
 from tasks.operations.shared_steps.rolling import plan_certificate_rollout
 
@@ -50,8 +54,9 @@ def rotate_ca(cluster: Cluster, options: RotateCa) -> PlannedReport:
     stage = options.stage
     if not options.plan_only:
         check_confirmation(cluster, options.confirm)
-    state = inspect_cluster(cluster)
-    rotation = read_ca_rotation(cluster.pki)
+    whole_state = state = inspect_cluster(cluster)
+    hosts_ca = decide_cluster_ca(cluster.with_only_hosts(state.facts), state.facts, None)
+    rotation = read_ca_rotation(cluster.pki, hosts_ca.pem_to_import)
     cluster = ca_rotation.select_hosts_for_ca_stage(state, rotation, stage, datetime.now(UTC))
     state = replace(state, cluster=cluster)
     raise_host_errors(
@@ -62,6 +67,7 @@ def rotate_ca(cluster: Cluster, options: RotateCa) -> PlannedReport:
     rotation = prepare_rotation_stage(cluster.pki, cluster.name, rotation, stage, datetime.now(UTC))
     plan_rotation = {"trust": plan_trust_stage, "issue": plan_issue_stage, "retire": plan_retire_stage}[stage]
     plan = plan_rotation(state, rotation, datetime.now(UTC))
+    plan = plan.with_notes(*list_application_notes(cluster, rotation, stage))
     publish_plan(plan)
     check_needs(cluster, plan, state.facts, plan_only=options.plan_only)
     if options.plan_only:
@@ -71,10 +77,12 @@ def rotate_ca(cluster: Cluster, options: RotateCa) -> PlannedReport:
     # This machine's files: first the new CA, so that no host trusts one whose key is lost; its ca.crt follows the
     # hosts.
     save_rotation_stage(cluster.pki, rotation, stage)
-    lock = cluster_lock(cluster, FLOW)
-    outcome = apply_plan(
-        cluster, plan, lock, lambda facts: plan_rotation(refresh_state(state, facts), rotation, datetime.now(UTC))
-    )
+
+    def replan(facts: Mapping[str, HostFacts]) -> Plan:
+        current_state = refresh_state(whole_state, {**whole_state.facts, **facts})
+        return plan_rotation(replace(current_state, cluster=cluster), rotation, datetime.now(UTC))
+
+    outcome = apply_plan(cluster, plan, cluster_lock(cluster, FLOW), replan)
     if stage != "issue":
         write_local_ca_bundle(cluster.pki, rotation, retire=stage == "retire")
     if outcome:
@@ -92,6 +100,10 @@ def plan_trust_stage(state: ClusterState, rotation: CaRotation, now: datetime) -
     if state.quorum is None and ca_rotation.has_expired_ca(rotation, now):
         outage = Message("the CA has expired, so the members serve clients only after ", Options("--stage", "issue"))
         return make_plan(FLOW, cluster.name, [ca_rotation.plan_restarts_in_parallel(steps)], [outage, *notes])
+    if not ca_rotation.has_hosts_for_quorum(state) and not rotation.signer.can_issue:  # only a restore will help
+        return make_plan(FLOW, cluster.name, [ca_rotation.plan_restarts_in_parallel(steps)], notes)
+    if state.quorum and not state.quorum.tolerates_failures(len(state.quorum.voters) - len(cluster.hosts) + 1):
+        notes.insert(0, "clients can't write while a member restarts: the others are no quorum without it")
     return make_plan(FLOW, cluster.name, ca_rotation.plan_restarts_one_by_one(state, steps), notes)
 
 
@@ -99,7 +111,10 @@ def plan_issue_stage(state: ClusterState, rotation: CaRotation, now: datetime) -
     """Stage 2: give one member after the other certificates from the new CA, without a restart."""
     cluster = state.cluster
     pki = plan_certificates(cluster, state.facts, rotation.signer, now=now, renew_at=RENEW_ONLY_IF_NEARLY_EXPIRED)
-    rollout = plan_certificate_rollout(cluster, state.facts, pki.steps, has_quorum=state.quorum is not None)
+    has_quorum, restores_quorum = state.quorum is not None, ca_rotation.has_hosts_for_quorum(state)
+    rollout = plan_certificate_rollout(
+        cluster, state.facts, pki.steps, has_quorum=has_quorum, restores_quorum=restores_quorum
+    )
     notes = [*ca_rotation.issue_stage_notes(cluster), *pki.notes]
     return make_plan(FLOW, cluster.name, rollout, notes, authority=pki.authority)
 

@@ -33,6 +33,10 @@ from tasks.machines.pki.writing import FilePermissions, WriteCertificates
 from tasks.machines.plans.model import NO_AUTHORITY_CHANGE, AuthorityChange, Step
 
 
+class CaKeyMissing(Refused):
+    """A certificate has to be signed, and this machine lacks the CA's key."""
+
+
 @dataclass(frozen=True)
 class PkiPlan:
     """The planned changes to certificates."""
@@ -158,6 +162,9 @@ def missing_ca_key_remedy(cluster: Cluster, facts: Mapping[str, HostFacts]) -> W
     """Say where the CA's key may be, and what to do if it is lost."""
     directory = cluster.pki.state_dir
     holders = [host for host in cluster.hosts if facts[host.name].file(host_key_path(host, "ca")).kind == "file"]
+    if (directory / "ca-next.key").exists() and not holders:
+        issue = Command("rotate-ca", "--stage", "issue", "--plan", cluster=cluster)
+        return Message("let the new CA sign, once all clients trust it: ", issue)
     if not holders:
         remedy = f"put the CA's ca.crt and ca.key into {directory} (directory 0700, ca.key 0600) and run again"
         if any(facts[host.name].file(host_cert_path(host, "ca")).present for host in cluster.hosts):
@@ -178,7 +185,7 @@ def _check_ca_key_not_needed(cluster: Cluster, facts: Mapping[str, HostFacts], s
     signing_steps = [step for step in steps if isinstance(step.action, WriteCertificates) and step.action.needs_ca_key]
     if signing_steps:
         what = "; ".join(f"{step.host}: {step.summary}" for step in signing_steps)
-        raise Refused(
+        raise CaKeyMissing(
             f"the private key of the CA is required, but not in {cluster.pki.state_dir} ({what})",
             remedy=missing_ca_key_remedy(cluster, facts),
         )

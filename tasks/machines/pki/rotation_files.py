@@ -27,7 +27,14 @@ from tasks.base.run import task
 from tasks.errors import PkiError, Refused
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.hosts.kinds import get_host_kind
-from tasks.machines.pki.authority import CertificateAuthority, check_ca_can_sign, load_ca, read_ca_passphrase
+from tasks.machines.pki.authority import (
+    CertificateAuthority,
+    check_ca_can_sign,
+    import_ca_certificate,
+    load_ca,
+    parse_ca,
+    read_ca_passphrase,
+)
 from tasks.machines.pki.certificates import (
     HOST_CERT_NAMES,
     KEY_GENERATORS,
@@ -79,14 +86,19 @@ class CaRotation:
         return CaRotation(signer, None, self.signer.cert)
 
 
-def read_ca_rotation(settings: PkiSettings) -> CaRotation:
+def read_ca_rotation(settings: PkiSettings, hosts_ca_pem: bytes | None = None) -> CaRotation:
     """Read the progress from the state directory. The key of the signing CA is not needed, since it may be lost.
+
+    Args:
+        hosts_ca_pem: The ca.crt of the hosts, which counts if the state directory has none.
 
     Raises:
         Refused: There is no CA.
         PkiError: A file can't be read.
     """
     signer = load_ca(settings, with_key=False)
+    if signer is None and hosts_ca_pem:
+        signer = parse_ca(hosts_ca_pem, "the hosts' ca.crt")
     if signer is None:
         raise Refused(
             f"the CA is not in {settings.state_dir}",
@@ -155,6 +167,8 @@ def save_rotation_stage(settings: PkiSettings, prepared: CaRotation, stage: str)
         Refused: Another run has created a new CA meanwhile.
     """
     directory = settings.state_dir
+    if load_ca(settings, with_key=False) is None:
+        import_ca_certificate(settings, prepared.signer.cert_pem)
     if stage == "issue":
         switch_signing_ca(settings)
     elif prepared.next_ca and prepared.next_ca_key:

@@ -36,29 +36,36 @@ def has_expired_ca(rotation: CaRotation, now: datetime) -> bool:
 def select_hosts_for_ca_stage(state: ClusterState, rotation: CaRotation, stage: str, now: datetime) -> Cluster:
     """The cluster with the hosts that a stage changes; warns about each host that is left out.
 
-    These are all hosts, unless the CA has expired and there is no quorum. Then new and unreachable hosts are left out,
-    since they can be removed or replaced only after the cluster serves again. An unreachable host is left out only if a
-    majority has certificates: its member may still be running, and would refuse the new certificates.
+    New hosts are left out if the CA has expired or its key is lost: they can join only with certificates of the new CA.
+    Without a quorum, so are unreachable hosts, which can be removed or replaced only after the cluster serves again;
+    but only if a majority has certificates: their members may still be running, and would refuse the new certificates.
     """
     cluster, facts = state.cluster, state.facts
-    replaces_expired_ca = stage == "issue" or (stage == "trust" and has_expired_ca(rotation, now))
-    if state.quorum or not replaces_expired_ca:
+    if stage == "retire" or (stage == "trust" and rotation.signer.can_issue and not has_expired_ca(rotation, now)):
         return cluster
     hosts_with_ca = [name for name in facts if facts[name].file(host_cert_path(cluster.host(name), "ca")).present]
-    if len(facts) < len(cluster.hosts) and len(hosts_with_ca) < cluster.quorum:
+    if len(facts) < len(cluster.hosts) and (state.quorum or len(hosts_with_ca) < cluster.quorum):
+        return cluster
+    if not {*state.serving_members} <= {*hosts_with_ca}:
         return cluster
     for host in cluster.hosts:
         if host.name in hosts_with_ca:
             continue
-        next_step = Message(
-            "After the stage `issue`, run: ", build_member_command(cluster, "replace-member", host.name)
-        )
+        repair = build_member_command(cluster, "replace-member", host.name)
+        if len(hosts_with_ca) < cluster.quorum:
+            repair = Command("check-cluster", cluster=cluster)
+        next_step = Message("After the stage `issue`, run: ", repair)
         if host.name in facts:
             emit("warning", Message("skipped, since it has no certificates. ", next_step), host=host.name)
         else:
             if_back = f"If it comes back with its disk, first stop etcd there and move {host.paths.pki_dir} away"
             emit("warning", Message("skipped, since it is unreachable. ", next_step, f". {if_back}"), host=host.name)
     return cluster.with_only_hosts(hosts_with_ca)
+
+
+def has_hosts_for_quorum(state: ClusterState) -> bool:
+    """Whether the hosts that a stage changes, which are those of the state's cluster, are a majority of all."""
+    return 2 * len(state.cluster.hosts) > len(state.observed.hosts)
 
 
 def _build_stage_command(cluster: Cluster, stage: str) -> Command:

@@ -285,8 +285,22 @@ def test_check_cluster_names_the_next_stage(hosts: SimulatedHosts) -> None:
     assert advised_stages[-1] == "trust --plan", "the other checks go on"
 
 
+def test_a_lost_ca_is_replaced_without_the_new_host_that_needs_certificates(hosts: SimulatedHosts) -> None:
+    cluster, new_host = hosts.cluster, hosts.cluster.hosts[2]
+    hosts_ca_pem = (cluster.pki.state_dir / "ca.crt").read_bytes()
+    shutil.rmtree(cluster.pki.state_dir)
+    hosts.facts[new_host.name] = bare_host_facts(cluster, new_host)
+    state = build_cluster_state(cluster, hosts.facts, views=make_cluster_views(("runs", "runs", "new")))
+    progress = rotation_files.read_ca_rotation(cluster.pki, hosts_ca_pem)
+    state = replace(state, cluster=select_hosts_for_ca_stage(state, progress, "trust", NOW))
+    plan = plan_trust_stage(
+        state, rotation_files.prepare_rotation_stage(cluster.pki, "prod-a", progress, "trust", NOW), NOW
+    )
+    assert sorted(plan.hosts) == ["etcd-01", "etcd-02"]
+    assert "clients can't write while a member restarts" in str(plan.notes[0])
+
+
 def test_a_host_without_certificates_is_removed_first(hosts: SimulatedHosts) -> None:
-    """Its replacement needs the CA's key, which may be what is lost."""
     hosts.remove(hosts.cluster.hosts[2], host_cert_path(hosts.cluster.hosts[2], "ca"))
     with pytest.raises(Refused, match="etcd-03") as excinfo:
         start_stage(hosts, "trust")
