@@ -14,6 +14,7 @@ gRPC is imported only when it is used, since that takes long.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -22,14 +23,20 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from tasks.base.config.cluster import Cluster, Host, MemberEndpoint
 from tasks.base.messages import Command, Message, Wording
-from tasks.errors import CommandFailed, EtcdFlowsError, HostUnreachable, InputError, SnapshotError
+from tasks.errors import CommandFailed, EtcdFlowsError, HostUnreachable, InputError, PkiError, SnapshotError
 from tasks.machines.etcd.connection import REQUEST_TIMEOUT_SECONDS, MemberConnection
-from tasks.machines.etcd.errors import check_login_accepted
+from tasks.machines.etcd.errors import check_login_accepted, is_auth_error
 from tasks.machines.etcd.etcdctl import EtcdctlConnection, read_member_facts, shell_for_running_member
 from tasks.machines.etcd.failover import MemberClients
 from tasks.machines.etcd.members import MemberStatus, find_loopback_address
 from tasks.machines.etcd.not_installed import check_etcd_installed
-from tasks.machines.etcd.ranking import RankedMember, rank_cluster, rank_members_to_read
+from tasks.machines.etcd.ranking import (
+    RankedMember,
+    find_members_with_other_writes,
+    rank_cluster,
+    rank_members_to_read,
+    select_largest_cluster,
+)
 from tasks.machines.parallel import in_thread, run_on_hosts
 from tasks.machines.pki.client import check_client_cert_not_expired, get_operator_client_files
 from tasks.machines.pki.tls_files import check_tls_files
@@ -41,6 +48,8 @@ if TYPE_CHECKING:
     from tasks.machines.etcd.client import EtcdClient
 
 MemberAddress = Host | MemberEndpoint
+#: Seconds in which a member that has a quorum completes a read.
+_OWN_QUORUM_SECONDS = 2.0
 
 
 def connect_member(
@@ -154,7 +163,28 @@ def find_reachable_members(cluster: Cluster) -> ReachableMembers:
         LoginFailed: The members reject the login.
         SnapshotError: No member can be read either way.
     """
-    return select_reachable_members(cluster, list_member_endpoints(cluster), _query_member)
+    members = select_reachable_members(cluster, list_member_endpoints(cluster), _query_member)
+    statuses = (
+        replace(status, leader_id="0") if _is_deposed(members, status) else status for status in members.statuses
+    )
+    return replace(members, statuses=tuple(statuses))
+
+
+def _is_deposed(members: ReachableMembers, status: MemberStatus) -> bool:
+    """Whether a member names another leader than the others only because it hangs, as it does on a stalled disk.
+
+    A cluster of its own, as after ``--force-new-cluster``, reports the same, but completes a linearizable read.
+    """
+    if status.name not in members.addresses or status.name not in find_members_with_other_writes(members.statuses):
+        return False
+    if status.cluster_id != select_largest_cluster(members.statuses)[0].cluster_id:
+        return False
+    try:
+        with connect_member(members.addresses[status.name], _OWN_QUORUM_SECONDS) as connection:
+            connection.newest_revision()
+    except EtcdFlowsError as error:
+        return not is_auth_error(error.message)
+    return False
 
 
 def select_reachable_members(
@@ -248,15 +278,33 @@ def _no_member_error(cluster: Cluster, direct: ReachableMembers, over_ssh: Reach
     return SnapshotError(title, state="nothing was changed", remedy=remedy).caused_by(*causes)
 
 
+def _check_operator_certificate_exists(cluster: Cluster, endpoint: MemberEndpoint) -> None:
+    """Without the CA's key, it can't be issued; etcdctl on the hosts, which backups use then, has its own."""
+    path = endpoint.certificate.cert if endpoint.certificate and not cluster.client_certificate else None
+    if path and not cluster.is_externally_managed and not os.path.lexists(path):
+        raise PkiError(
+            f"this machine has no client certificate, and can't issue one: the CA's key is not in {path.parent}",
+            state="nothing was changed",
+            remedy=Message(
+                "copy that directory from a machine that has it; encrypted backups have the CA, too, and ",
+                Command("renew-certificates", "--plan", cluster=cluster).in_backticks,
+                " recovers it. If the key is lost, replace the CA: ",
+                Command("rotate-ca", "--stage", "trust", "--plan", cluster=cluster),
+            ),
+        )
+
+
 @contextmanager
 def connect_to_members(cluster: Cluster) -> Iterator[MemberClients]:
     """Connect over gRPC to the members that respond; through SSH if their client ports can't be reached from here.
 
     Raises:
         HostUnreachable: The members respond over SSH, but sshd does not forward.
+        PkiError: This machine has no client certificate, and can't issue one.
         SnapshotError: No member responds.
     """
     endpoints = {endpoint.name: endpoint for endpoint in list_member_endpoints(cluster)}
+    _check_operator_certificate_exists(cluster, next(iter(endpoints.values())))
     members = select_reachable_members(cluster, tuple(endpoints.values()), _query_member)
     with ExitStack() as stack:
         clients, errors = list["EtcdClient"](), list[EtcdFlowsError]()
