@@ -172,6 +172,7 @@ class DataDirFact:
     read_only: bool = False  # whether the cluster file's data directory exists, and can't be written
     all: tuple[DataDir, ...] = ()  # every data directory, also those that are not in use
     ids: EtcdIds | None = None  # in the log of the directory in use; None if there is none, or if it is damaged
+    separate_log_dir: ForeignText = ""  # the wal-dir of another tool's member; empty if the log is in the directory
     is_log_header_damaged: bool = False  # whether the start of that log was read, and has no ids
     has_seen_election: bool = False  # whether that log shows one, so that the data was in use in a cluster
     database_bytes: UInt64 = 0  # size of the database in the directory in use; 0 if there is none

@@ -287,6 +287,7 @@ def _parse_data_dir_fact(query: FactQuery, lines: FactLines) -> DataDirFact:
         file_owners=sorted({row[0] for row in lines.rows("data_file_owner", 1)}),
         all=[_parse_data_dir(lines, row) for row in lines.rows("data", 3)],
         ids=ids,
+        separate_log_dir=lines.first_text("data_log_dir"),
         is_log_header_damaged=ids is None and bool(log_header or lines.first("data_log_empty")),
         has_seen_election=bool(lines.first("data_log_elected")),
         database_bytes=int(lines.first_number("data_database_bytes") or 0),

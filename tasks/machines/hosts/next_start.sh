@@ -40,8 +40,12 @@ list_needed_files() {
   printf '%s\n' "$1" | sed -nE 's/^ETCD_[A-Z_]*(CERT|CA)_FILE=(.)/certificate \2/p; s/^ETCD_[A-Z_]*_FILE=(.)/file \1/p'
   # This may be a link, which the paths of the open files don't show.
   printf '%s\n' "$1" | sed -nE 's,^ETCD_DATA_DIR=(.+),data \1/member,p'
-  find "/proc/$etcd_pid/fd" \( -lname '*/snap/db' -o -lname '*/wal/*.wal' \) -printf '%l\n' 2>/dev/null |
-    while IFS= read -r path; do printf 'data %s\n' "${path%/*/*/*}" "${path%/*/*}" "${path%/*}" "$path"; done
+  find "/proc/$etcd_pid/fd" \( -lname '*/snap/db' -o -lname '*.wal' \) -printf '%l\n' 2>/dev/null |
+    while IFS= read -r path; do
+      printf 'data %s\n' "${path%/*}" "$path"
+      # Above a wal-dir, etcd need not write.
+      case $path in */snap/db | */member/wal/*) printf 'data %s\n' "${path%/*/*/*}" "${path%/*/*}" ;; esac
+    done
 }
 
 # Arguments: the settings of the next start; the programs that it runs, one a line.

@@ -121,6 +121,19 @@ find_original_dir() {
   if [ -d "${1%/*}/${name%-}/member" ]; then printf %s "${1%/*}/${name%-}"; else printf %s "$1"; fi
 }
 
+# Argument: the data directory. Prints the wal-dir of another tool's member, unless it has none, or the default one.
+find_separate_log_dir() {
+  [ -n "${etcd_base-}" ] || return 0
+  # shellcheck disable=SC2154 # set in kinds/other_setup.sh
+  if [ "$etcd_pid" = 0 ]; then
+    log_dir=$(etcd_given 2>/dev/null | sed -n 's/^ETCD_WAL_DIR=//p' | tail -n 1) seen_as=$log_dir
+  else
+    log_dir=$(etcd_setting ETCD_WAL_DIR) seen_as=$(etcd_file ETCD_WAL_DIR)
+    case $log_dir in '' | /*) ;; *) log_dir=${seen_as#"/proc/$etcd_pid/root"} ;; esac
+  fi
+  [ "${log_dir%/}" = "$1/member/wal" ] || [ "$seen_as" -ef "$1/member/wal" ] || printf %s "${log_dir%/}"
+}
+
 # Arguments: the cluster file's data directory; the state file, which names the directory that the member uses. Prints
 # all data directories in the first one, then facts about the one in use. Without a state file, the system may have been
 # reinstalled: then it is the directory of the newest timeline.
@@ -143,6 +156,8 @@ report_data_dir() {
       if [ -e "$record" ] && [ ! -e "$dir/replaced" ]; then current=$dir current_record=$record; fi
     done
   fi
+  separate_logs=$(find_separate_log_dir "$1")
+  [ -z "$separate_logs" ] || blob data_log_dir "$separate_logs"
   for dir in "$1"/.[0-9]*.part; do  # of restores that were interrupted
     [ ! -d "$dir" ] || printf 'data\tprepared\t%s\t\n' "$(printf %s "$dir" | base64 -w0)"
   done
@@ -152,8 +167,12 @@ report_data_dir() {
       [ -z "${etcd_base-}" ] || [ "$(etcd_directory)" = "$1" ] || continue
     fi
     [ -d "$dir/member" ] || [ -e "$dir/timeline.json" ] || [ -e "$dir/prepared.json" ] || continue
-    flags=
-    for log in "$dir"/member/wal/*.wal; do [ ! -e "$log" ] || flags=log; break; done
+    flags='' logs=$dir/member/wal
+    if [ "$dir" = "$current" ] && [ -n "$separate_logs" ]; then
+      logs=$separate_logs
+      [ -d "$logs" ] || logs=/proc/$etcd_pid/root$logs  # a pod may see it under another path
+    fi
+    for log in "$logs"/*.wal; do [ ! -e "$log" ] || flags=log; break; done
     if [ "$dir" = "$current" ]; then
       [ -z "$flags" ] || plain data_log_header "$(read_file "$log" count=96 2>/dev/null | base64 -w0)"
       [ -z "$flags" ] || [ -s "$log" ] || plain data_log_empty yes  # etcd "repairs" a damaged one like that
@@ -161,7 +180,7 @@ report_data_dir() {
       size=$(stat -c %s -- "$dir/member/snap/db" 2>/dev/null) && plain data_database_bytes "$size"
       plain data_database_header "$(read_file "$dir/member/snap/db" count=4192 2>/dev/null | base64 -w0)"
       written=$(stat -c %Y -- "$dir/member/snap/db" 2>/dev/null) && plain data_database_written "$written"
-      stat --printf 'data_log_written\t%Y\n' -- "$dir"/member/wal/*.wal 2>/dev/null || true
+      stat --printf 'data_log_written\t%Y\n' -- "$logs"/*.wal 2>/dev/null || true
       report_file_owners "$dir/member"
     fi
     [ ! -s "$dir/member/snap/db" ] || flags="$flags database"
@@ -274,7 +293,7 @@ report_process() {
   if program=$(readlink "/proc/$1/exe" 2>/dev/null); then blob service_program "$program"; fi
   # shellcheck disable=SC2154 # another tool's unit may run etcd from a shell; see kinds/other_setup.sh
   find "/proc/${etcd_pid:-$1}/fd" -lname '*/snap/db (deleted)' -printf 'service_deleted\tdatabase\n' \
-    -o -lname '*/wal/*.wal (deleted)' -printf 'service_deleted\tlog\n' 2>/dev/null || :
+    -o -lname '*.wal (deleted)' -printf 'service_deleted\tlog\n' 2>/dev/null || :
 }
 
 # Arguments: a process, and a number of seconds. Whether it runs, and was started at most about that long ago.

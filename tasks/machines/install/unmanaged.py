@@ -261,13 +261,16 @@ def unmanageable_data_errors(cluster: Cluster, host: Host, facts: HostFacts) -> 
     is_other_unit = not kind.permits_setup_changes and not host.is_kubeadm_node  # a pod has static_pod_errors
     if is_other_unit and (moved_errors := _moved_by_other_tool_errors(host, facts)):
         return moved_errors
+    # Another tool's member serves and restarts with such a log, unless a state file says where its log has to be.
+    if (facts.state or not cluster.etcd.existing) and (log_errors := separate_log_errors(host, facts)):
+        return log_errors
     # Below the prefix of a member that shares a machine, no other tool has set up an etcd.
     if kind.permits_shared_machine or has_managed_etcd(facts):
         return ()
     if (data_dir := _effective_data_dir(host, facts)) != _strip_slash(host.paths.data_dir):
         # This applies to a stopped member too: with our settings, it would start with an empty directory.
         return (_other_data_dir_error(host, data_dir),)
-    problems = (*_data_location_problems(host, facts), *_wal_location_problems(host, facts))
+    problems = _data_location_problems(host, facts)
     return tuple(Refused(message, host=host.name, remedy=remedy) for message, remedy in problems)
 
 
@@ -348,16 +351,19 @@ def _effective_data_dir(host: Host, facts: HostFacts) -> str:
     return _strip_slash(effective_etcd_settings(host, facts).get("ETCD_DATA_DIR") or host.paths.data_dir)
 
 
-def _wal_location_problems(host: Host, facts: HostFacts) -> Iterator[tuple[str, str]]:
-    """A write-ahead log outside the data directory."""
-    wal = _strip_slash(effective_etcd_settings(host, facts).get("ETCD_WAL_DIR", ""))
-    default_wal_dir = f"{host.paths.data_dir}/member/wal"
-    if wal and wal != f"{_effective_data_dir(host, facts)}/member/wal":
-        yield (
-            f"etcd keeps its write-ahead log in {wal}, outside its data directory; starting without it would lose "
-            "acknowledged writes",
-            f"stop this member, move the log to {default_wal_dir}, remove ETCD_WAL_DIR and start it again",
-        )
+def separate_log_errors(host: Host, facts: HostFacts) -> tuple[Refused, ...]:
+    """Refuse to give other data to a member with ``wal-dir``: etcd would replay its previous log onto that data."""
+    setting = _strip_slash(effective_etcd_settings(host, facts).get("ETCD_WAL_DIR", ""))
+    default_dir = f"{host.paths.data_dir}/member/wal"
+    log_dir = facts.data_dir.separate_log_dir or ("" if host.is_kubeadm_node else setting)  # a pod has other paths
+    if log_dir in ("", default_dir):
+        return ()
+    message = f"etcd keeps its write-ahead log in {log_dir} (wal-dir), which etcd-flows can't replace"
+    remedy = (
+        f"move the log to {default_dir} and remove wal-dir (ETCD_WAL_DIR) from etcd's settings, on one host at a time, "
+        "while its etcd is stopped; to keep wal-dir, replace and restore members with etcdctl and etcdutl"
+    )
+    return (Refused(message, host=host.name, remedy=remedy),)
 
 
 def is_setting_true(value: str | None) -> bool:

@@ -31,7 +31,7 @@ from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.hosts.service_logs import find_unassignable_address
 from tasks.machines.install import host_steps
 from tasks.machines.install.binaries import plan_install_etcd
-from tasks.machines.install.unmanaged import effective_etcd_settings, refused_setup_errors
+from tasks.machines.install.unmanaged import effective_etcd_settings, refused_setup_errors, separate_log_errors
 from tasks.machines.pki.authority import CertificateAuthority
 from tasks.machines.pki.plan import PkiPlan, plan_certificates
 from tasks.machines.pki.writing import is_issuing_peer_cert
@@ -167,7 +167,9 @@ def prepare_join(
     preparation = _plan_preparation_steps(cluster, host, facts, pki)
     timeline = current_or_adopted_timeline(state, identity)
     first_timeline_phases, new_state_files = plan_first_timeline(state, timeline, identity.number, host.name)
-    raise_if_errors(host_steps.bootstrap_errors(cluster.with_only_hosts(new_state_files), state.facts))
+    recorded = cluster.with_only_hosts(new_state_files)
+    raise_if_errors(host_steps.bootstrap_errors(recorded, state.facts))
+    raise_if_errors([error for peer in recorded.hosts for error in separate_log_errors(peer, state.facts[peer.name])])
     new_data_dir = timeline_data_dir(host, timeline.number, identity.number)
     return MemberJoin(
         flow=flow,

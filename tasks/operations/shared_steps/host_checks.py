@@ -9,7 +9,7 @@ from tasks.errors import EtcdFlowsError, Refused
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.install.host_steps import unmounted_disk_errors
 from tasks.machines.install.static_pod_checks import other_manifest_errors
-from tasks.machines.install.unmanaged import member_conflict_errors, unmanageable_data_errors
+from tasks.machines.install.unmanaged import member_conflict_errors, separate_log_errors, unmanageable_data_errors
 
 
 def disk_space_errors(host: Host, facts: HostFacts, needed_bytes: int, purpose: str) -> list[Refused]:
@@ -44,6 +44,7 @@ def host_ownership_errors(cluster: Cluster, host: Host, facts: HostFacts) -> lis
         *(
             member_conflict_errors(cluster, host, facts)
             or unmanageable_data_errors(cluster, host, facts)
+            or separate_log_errors(host, facts)
             or other_manifest_errors(host, facts)
         ),
     ]
