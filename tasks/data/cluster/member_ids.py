@@ -10,11 +10,11 @@ The ids are the same if another tool's members have started again without their 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from tasks.base.config.cluster import Cluster
 from tasks.data.cluster.quorum import Quorum
-from tasks.machines.etcd.members import MemberListEntry
+from tasks.machines.etcd.members import MemberListEntry, match_hosts_to_members
 from tasks.machines.hosts.facts import EtcdIds, HostFacts
 from tasks.machines.timelines.host_timelines import get_state_file, get_timeline_in_use
 from tasks.machines.timelines.record import compute_cluster_id_of_founders
@@ -42,14 +42,20 @@ def find_copied_members(
 
 
 def find_members_with_other_ids(
-    cluster: Cluster, facts: Mapping[str, HostFacts], serving: Collection[str], quorum: Quorum | None
+    cluster: Cluster,
+    facts: Mapping[str, HostFacts],
+    serving: Collection[str],
+    quorum: Quorum | None,
+    member_list: Sequence[MemberListEntry] = (),
 ) -> dict[str, str]:
     """Return the reason, by the name of each member that does not serve, and can't join the others with its data.
 
     Args:
         serving: Names of the members through which a linearizable read has succeeded.
+        member_list: As members without a quorum know it. They may be the emptied ones, so it counts only against data
+            that has never been in use.
     """
-    reasons = {}
+    reasons, entries = {}, match_hosts_to_members(cluster.hosts, member_list, {})
     for name, host_facts in facts.items():
         ids = host_facts.data_dir.ids
         if ids is None or name in serving:
@@ -58,6 +64,8 @@ def find_members_with_other_ids(
             entry = quorum.membership_by_host.get(name)
             if entry and not entry.learner and entry.member_id != ids.member:
                 reasons[name] = "the data is from before the member was removed and added again"
+        elif name in entries and entries[name].member_id != ids.member and not host_facts.data_dir.has_seen_election:
+            reasons[name] = "it was started without its data, and has got an id that the cluster does not list"
         elif _find_expected_cluster_id(cluster, facts, host_facts) not in ("", ids.cluster):
             reasons[name] = "the data is of another etcd cluster, as after a restore by hand"
     left_behind = find_members_left_behind(cluster, facts, quorum)

@@ -159,7 +159,7 @@ def build_cluster_state(
     }
     blocking_errors |= _find_blocking_errors(cluster, facts)
     damaged = _find_corrupt_members(quorum, facts)
-    damaged = find_members_with_other_ids(cluster, facts, views, quorum) | damaged
+    damaged = find_members_with_other_ids(cluster, facts, views, quorum, member_list) | damaged
     damaged |= {name: f"the data is a copy of that of {original}" for name, original in copies.items()}
     misdirected = _find_misdirected_members(cluster, facts) if quorum else {}
     damaged |= misdirected

@@ -22,6 +22,7 @@ UNIT_SETTINGS_FUNCTIONS = load_script(__file__, "unit_settings.sh")
 
 #: How a process has ended, by systemd's ExecMainCode, which is si_code of waitid(2).
 _PROCESS_ENDINGS = {"1": "exited", "2": "killed", "3": "exited"}
+_FIRST_SIGNAL_STATUS = 129
 
 
 class SystemdHost(HostKind):
@@ -77,7 +78,10 @@ class SystemdHost(HostKind):
         if states.get("ActiveState") == "activating":
             # "not started" is also the moment in which systemd restarts a process that was killed once.
             return (ending == "exited" and restarts >= 1) or (ending == "not started" and restarts >= 2)
-        return ending == "exited" and self._shows_removal(states.get("ExecMainStatus", ""))
+        status = states.get("ExecMainStatus", "")
+        # systemd has given up on it. A wrapper reports the signal that has stopped etcd as a status above 128.
+        has_failed = states.get("ActiveState") == "failed" and 0 < int(status or 0) < _FIRST_SIGNAL_STATUS
+        return ending == "exited" and (has_failed or self._shows_removal(status))
 
     @abstractmethod
     def _shows_removal(self, exit_status: str) -> bool:
