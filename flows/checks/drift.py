@@ -41,7 +41,7 @@ def drift_findings(state: ClusterState) -> list[Finding]:
         plan = plan_bootstrap(state, load_ca_without_key(cluster), identity)
     except EtcdFlowsError as refusal:
         errors = refusal.errors if isinstance(refusal, MultipleErrors) else (refusal,)
-        return [Finding.from_error("error", error, host=error.host) for error in errors]
+        return [Finding.from_error("error", error, host=error.host) for error in errors if not error.diagnosis]
     remedy = Message("see ", Command("bootstrap-cluster", "--plan", cluster=cluster).in_backticks)
     findings = []
     for step in plan.steps:

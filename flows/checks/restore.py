@@ -44,7 +44,16 @@ def _refusal_findings(state: ClusterState, quorum: Quorum, catalogs: Sequence[Ca
     version = quorum.versions[0]
     backups = [catalog.newest_backup for catalog in catalogs if catalog.newest_backup]
     manifest = max(backups, key=lambda backup: backup.taken_at).manifest if backups else None
-    if manifest is None:
+    file_version = state.cluster.release.version
+    if parse_version(version)[:2] < parse_version(file_version)[:2] and not state.cluster.is_externally_managed:
+        text = Message(
+            f"the members run etcd {version}, but the cluster file has {file_version}: a restore would use that, "
+            "and needs ",
+            Options("--accept", Override.OTHER_VERSION),
+        )
+        yield Finding.warning(text, Command("upgrade-cluster", cluster=state.cluster))
+        errors = predict_restore_errors(state, "the next backup", file_version, quorum.db_bytes)
+    elif manifest is None:
         errors = predict_restore_errors(state, "the first backup", version, quorum.db_bytes)
     elif parse_version(manifest.etcd_version or version)[:2] < parse_version(version)[:2]:
         text = Message(

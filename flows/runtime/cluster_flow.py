@@ -10,7 +10,7 @@ from __future__ import annotations
 import difflib
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
 from importlib import import_module
@@ -30,6 +30,7 @@ from tasks.base.output.progress import report_slow_steps
 from tasks.base.output.report import FlowFailed, Report
 from tasks.base.run import Run, current_run
 from tasks.errors import EtcdFlowsError, InputError
+from tasks.health.advice.failed_runs import REPAIR_FLOWS, record_failure
 from tasks.machines.parallel import start_in_daemon_thread
 from tasks.machines.ssh.pool import close_unused_connections, keep_connections_open
 
@@ -93,7 +94,12 @@ class DirectFlow(Generic[OptionsT, ReportT]):
             try:
                 loaded_cluster = load_flow_cluster(cluster, options)
                 overview = _keep_overview_current(loaded_cluster, is_monitor=options.flow.section == "Monitor")
-                with use_cluster(loaded_cluster), keep_connections_open(), overview:
+                with (
+                    use_cluster(loaded_cluster),
+                    keep_connections_open(),
+                    overview,
+                    _remember_failure(loaded_cluster, options),
+                ):
                     report = self.function(loaded_cluster, options)
                     self._publish_report(loaded_cluster, report)
                     if report.exit_code:
@@ -107,6 +113,12 @@ class DirectFlow(Generic[OptionsT, ReportT]):
         flow_name = self.options_class.flow.name
         blocks = [*report.render(), *report.render_details()]
         publish_blocks(report.artifact_name or flow_name, cluster.name, blocks, f"{flow_name} of {cluster.name}")
+
+
+def _remember_failure(cluster: Cluster, options: FlowOptions) -> AbstractContextManager[None]:
+    """The advice does not repeat a repair that has just failed without saying so."""
+    is_repair = options.flow.name in REPAIR_FLOWS
+    return record_failure(cluster, options.to_command(cluster)) if is_repair else nullcontext()
 
 
 @contextmanager

@@ -14,6 +14,7 @@ from tasks.data.cluster.inspect import inspect_members
 from tasks.data.cluster.member_status import get_member_reports
 from tasks.data.snapshots.catalog import Catalog
 from tasks.health.advice.evidence import Evidence, NewestBackup
+from tasks.health.advice.failed_runs import read_failed_runs
 from tasks.health.advice.live import add_cause_of_full_database, add_lock_owner, look_closer
 from tasks.health.checks.backups import compare_with_copies, read_stores
 from tasks.health.checks.data import compare_members
@@ -21,7 +22,7 @@ from tasks.health.checks.kubernetes import read_control_planes
 from tasks.health.checks.voters import assess_voters
 from tasks.health.model import AnyCheck, Selection
 from tasks.health.observe import Observation
-from tasks.health.registry import load_checks, run_checks, select_checks
+from tasks.health.registry import find_blockers, load_checks, run_checks, select_checks
 from tasks.health.verdict import Verdict, select_diagnosed_errors
 from tasks.machines.etcd.connect import list_member_endpoints
 from tasks.machines.etcd.tasks import get_cluster_view, get_endpoint_cert_expiries
@@ -57,7 +58,12 @@ def judge_cluster(observation: Observation, *, deep: bool = False) -> Verdict:
         kubernetes_certificates=control_planes.certificates,
     )
     results = task("run-checks")(run_checks)(list_checks("members", "stores"), observation)
-    evidence = replace(observation.evidence, health_errors=select_diagnosed_errors(results))
+    evidence = replace(
+        observation.evidence,
+        blockers={flow: find_blockers(results, flow) for flow in observation.advice.flows},
+        failed_runs=read_failed_runs(observation.cluster),
+        health_errors=select_diagnosed_errors(results),
+    )
     return Verdict(replace(observation, evidence=add_lock_owner(evidence)), results)
 
 

@@ -269,9 +269,10 @@ def test_members_that_serve_together_with_different_data_are_all_stored(cluster:
     backup = product.run_ok("snapshot-backup").json["snapshot"]
     first_revision = split_data(hosts, "all")
     report = check(cluster, "data-differs")
+    difference = f"the data differs from the others' after revision {first_revision - 1}"
     assert sorted(report["details"]) == [
-        f"only on etcd-01, etcd-02: writes in revisions {first_revision} to {read_revision(hosts[0])}",
-        f"only on etcd-03: writes in revisions {first_revision} to {read_revision(hosts[2])}",
+        f"etcd-01, etcd-02: at revision {read_revision(hosts[0])}; {difference}",
+        f"etcd-03: at revision {read_revision(hosts[2])}; {difference}",
     ]
     assert "--from-data-dir etcd-03:" in list_alternatives(report)[0]
     (refusal,) = product.run("destroy-cluster", "--delete-data", *CONFIRM).errors

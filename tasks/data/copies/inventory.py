@@ -129,12 +129,17 @@ def explain_candidate(copy: DataCopy, inventory: Inventory) -> str:
     elif inventory.containers[copy] != copy:
         reason = "older, but it was not left behind"
     else:
-        reason = explain_head(copy, [head for head in inventory.heads if head != copy])
+        reason = explain_head(copy, [*inventory.heads, *inventory.outvoted], inventory.superseded)
     return f"{copy.details}; {reason}"
 
 
-def explain_head(head: DataCopy, others: Sequence[DataCopy]) -> str:
-    """Say why none of the other copies stands in for a head, or for an outvoted copy."""
+def explain_head(head: DataCopy, others: Sequence[DataCopy], given_up: Sequence[DataCopy] = ()) -> str:
+    """Say why none of the other copies stands in for a head, or for an outvoted copy.
+
+    Args:
+        others: All copies that count and are shown with it; it may be among them.
+        given_up: The superseded copies that may be shown with it.
+    """
     reasons = ["replace-member or remove-member has left it behind"] if head.is_left_behind else []
     if head.difference:
         reasons.append(head.difference.explanation)
@@ -142,6 +147,8 @@ def explain_head(head: DataCopy, others: Sequence[DataCopy]) -> str:
         reasons.append(f"the newest data of the etcd cluster {head.cluster_id}, while there is data of another one")
     elif any(other.revision > head.revision for other in others):
         reasons.append("the newest data that was not seen to differ from the cluster's")
+    elif any(other.revision > head.revision for other in given_up):
+        reasons.append("the newest data that was not given up")
     else:
         reasons.append("it has the highest revision")
     return ", and ".join(reasons)

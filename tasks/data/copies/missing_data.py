@@ -114,7 +114,7 @@ def _report_restore_by_hand(cluster: Cluster, inventory: Inventory, serving: Dat
     if any(snapshot.cluster_id == serving.cluster_id for snapshot in snapshots):
         return
     if origins := [snapshot for snapshot in snapshots if serving.cluster_id in snapshot.continued_by]:
-        text = f"the cluster was restored without etcd-flows, and has all data of {origins[0].description}"
+        text = f"the cluster was restored, and has all data of {origins[0].description}, but no backup that counts here"
         remedy = Message("take a backup: ", Command("snapshot-backup", cluster=cluster))
         yield Finding("warning", "backups", text, None, remedy)
 
@@ -181,13 +181,13 @@ def describe_missing_heads(heads: Sequence[DataCopy], current: DataCopy | None =
     missing_heads = [head for head in heads if head not in unverified_heads]
     if not missing_heads:
         return (
-            f"the cluster may lack writes that are in {describe_copies(heads)}: it was emptied or restored without "
-            "etcd-flows, and could not be verified to have them"
+            f"the cluster may lack writes that are in {describe_copies(heads)}: it was emptied or restored, "
+            "and could not be verified to have them"
         )
     statement = f"the cluster lacks writes that are in {describe_copies(missing_heads)}"
     if unverified_heads:
         statement += f", and may lack writes that are in {describe_copies(unverified_heads)}"
-    causes = "it was emptied, reset or restored without etcd-flows, or some members have served on their own"
+    causes = "it was emptied, reset, restored by hand or by a machine whose key is not listed, or was split"
     return f"{statement}: {causes}"
 
 

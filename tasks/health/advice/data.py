@@ -166,19 +166,24 @@ def advise_on_missing_data(evidence: Evidence) -> Advice | None:
     alternatives = (*restores, confirmation)
     if serving and all(head.revision < serving.revision for head in heads):
         alternatives = (confirmation, *restores)
-    alternatives += tuple(_list_restores(evidence, missing.outvoted, serving))
+    alternatives += tuple(_list_restores(evidence, missing.outvoted, missing))
     return Advice(headline, (CHOOSE_DATA_STEP,), alternatives=alternatives, details=comparisons)
 
 
 def list_missing_data_restores(evidence: Evidence, missing: MissingData) -> list[NextStep]:
     """Return one step for each copy with writes that the cluster lacks."""
-    return _list_restores(evidence, missing.heads, missing.serving)
+    return _list_restores(evidence, missing.heads, missing)
 
 
-def _list_restores(evidence: Evidence, copies: Sequence[DataCopy], serving: DataCopy | None) -> list[NextStep]:
+def explain_missing_copy(copy: DataCopy, missing: MissingData) -> str:
+    """Say why neither the cluster nor another copy that is offered stands in for this one."""
+    return explain_head(copy, [*missing.heads, *missing.outvoted, *filter(None, [missing.serving])])
+
+
+def _list_restores(evidence: Evidence, copies: Sequence[DataCopy], missing: MissingData) -> list[NextStep]:
     steps = []
     for copy in copies:
-        subject = f"{copy.name} ({explain_head(copy, [serving] if serving else [])})"
+        subject = f"{copy.name} ({explain_missing_copy(copy, missing)})"
         if evidence.has_hosts:
             text = f"To REPLACE all of the cluster's data, which is stored first, with {subject}"
             steps.append(run_step(text, build_restore_command(evidence.state, copy)))
@@ -216,5 +221,6 @@ def advise_on_unknown_state(evidence: Evidence) -> Advice | None:
 
 def describe_healthy_cluster(evidence: Evidence) -> Advice:
     """Say that nothing has to be done."""
-    count = len(evidence.cluster.members)
+    listed_count = max((len(view.members) for view in evidence.state.views.values()), default=0)
+    count = listed_count or len(evidence.cluster.members)
     return Advice(f"healthy ({len(evidence.state.views)}/{plural(count, 'member')})")

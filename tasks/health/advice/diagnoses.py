@@ -15,8 +15,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from tasks.base.messages import Message
-from tasks.data.copies.missing_data import describe_missing_heads
 from tasks.health.advice import (
     access,
     clocks,
@@ -30,9 +28,9 @@ from tasks.health.advice import (
     processes,
     restore,
 )
+from tasks.health.advice.completion import complete_advice
 from tasks.health.advice.evidence import Evidence
 from tasks.health.advice.model import HEALTHY, Advice
-from tasks.health.advice.steps import add_prerequisites, describe_reasons, describe_stake
 
 
 @dataclass(frozen=True)
@@ -555,24 +553,5 @@ def diagnose(evidence: Evidence) -> Advice:
     for diagnosis in DIAGNOSES:
         if advice := diagnosis.advise(evidence):
             advice = replace(advice, diagnosis=diagnosis.name)
-            return advice if advice.is_healthy or evidence.lock_owner else _complete(evidence, advice)
+            return advice if advice.is_healthy or evidence.lock_owner else complete_advice(evidence, advice)
     raise AssertionError("the last row always applies")
-
-
-def _complete(evidence: Evidence, advice: Advice) -> Advice:
-    """Add what is the same for all rows."""
-    headline = advice.headline
-    if evidence.is_quorum_lost:
-        headline = Message("QUORUM LOST: ", headline)
-    elif evidence.is_seen_down:
-        headline = Message("THE CLUSTER SEEMS TO BE DOWN. ", headline)
-    elif any(alarm.kind == "CORRUPT" for alarm in evidence.alarms):
-        headline = Message("The cluster refuses writes (alarm CORRUPT): ", headline)
-    advice = replace(advice, headline=headline, stake=advice.stake or describe_stake(evidence))
-    advice = advice.with_details(*describe_reasons(evidence.failures))
-    # Unless a copy is newer, a member is rebuilt first, which loses nothing; that must not hide missing writes.
-    rebuilds_member = bool(advice.flows & {"add-member", "replace-member"})
-    if (missing := evidence.missing_data) and rebuilds_member and not evidence.newer_copies:
-        advice = advice.with_details(describe_missing_heads(missing.heads, missing.serving))
-        advice = advice.with_alternatives(*data.list_missing_data_restores(evidence, missing))
-    return add_prerequisites(evidence, membership.stop_members_left_behind(evidence, advice))

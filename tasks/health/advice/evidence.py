@@ -1,18 +1,18 @@
 """All that a diagnosis may rest on: what hosts, members and stores show now. Pure.
 
-Earlier runs are remembered only through marks in the stores, so the diagnosis is the same on every machine.
+Earlier runs count only through marks in the stores, so the diagnosis is the same on every machine.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import NamedTuple
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.findings import Finding
-from tasks.base.output.units import describe_revisions, format_date, format_time
+from tasks.base.output.units import format_date, format_time
 from tasks.data.cluster import faults
 from tasks.data.cluster.member_probe import Handshake, MemberProbe
 from tasks.data.cluster.state import ClusterState
@@ -22,6 +22,7 @@ from tasks.data.kubernetes.api_server import ApiServerStatus
 from tasks.data.kubernetes.certificates import NodeCertificates
 from tasks.data.snapshots.format.manifest import ManifestMember
 from tasks.errors import EtcdFlowsError
+from tasks.health.advice.failed_runs import FailedRun
 from tasks.machines.etcd.errors import LoginFailed, LoginTimedOut, QuorumMissing
 from tasks.machines.etcd.members import Alarm, ClusterView, MemberListEntry, parse_alarms
 from tasks.machines.install.unmanaged import DatabaseLocked
@@ -89,11 +90,11 @@ class DataSide(NamedTuple):
 
     @property
     def description(self) -> str:
-        """What only these members have."""
-        names = ", ".join(sorted(self.names))
+        """Where their data differs from the others'. That may be writes of their own, or one damaged value."""
+        position = f"{', '.join(sorted(self.names))}: at revision {self.revision}"
         if not self.common_revision:
-            return f"{names}: at revision {self.revision}; it is unknown since which revision the data differs"
-        return f"only on {names}: writes in {describe_revisions(self.common_revision + 1, self.revision)}"
+            return f"{position}; it is unknown since which revision the data differs"
+        return f"{position}; the data differs from the others' after revision {self.common_revision}"
 
 
 class DataDifference(NamedTuple):
@@ -162,6 +163,8 @@ class Evidence:
         wrong_voters: Set if raft and the member list differ.
         api_servers: With kubeadm, the status of the API server on each host.
         kubernetes_certificates: With kubeadm, Kubernetes' certificates on each host.
+        blockers: The errors of the checks that block an advised flow, by the flow's name.
+        failed_runs: The repairs that have just failed on this machine.
         health_errors: See :func:`tasks.health.checks.member_health.select_health_errors`.
     """
 
@@ -184,6 +187,8 @@ class Evidence:
     wrong_voters: Membership | None = None
     api_servers: Mapping[str, ApiServerStatus] = field(default_factory=dict)
     kubernetes_certificates: Mapping[str, NodeCertificates] = field(default_factory=dict)
+    blockers: Mapping[str, Sequence[Finding]] = field(default_factory=dict)
+    failed_runs: tuple[FailedRun, ...] = ()
     health_errors: tuple[Finding, ...] = ()
 
     @classmethod

@@ -11,9 +11,9 @@ from tasks.base.overrides import Override
 from tasks.data.cluster import faults
 from tasks.data.cluster.member_ids import find_members_left_behind
 from tasks.data.cluster.state import UNMANAGED_TIMELINE, ClusterState
-from tasks.data.copies.inventory import explain_head
-from tasks.data.copies.missing_data import build_confirmation_command
+from tasks.data.copies.missing_data import MissingData, build_confirmation_command
 from tasks.data.copies.restore_choice import build_restore_command
+from tasks.health.advice.data import explain_missing_copy
 from tasks.health.advice.evidence import Evidence, Membership
 from tasks.health.advice.model import Advice
 from tasks.health.advice.network import describe_blocked_connections
@@ -123,8 +123,8 @@ def advise_on_newer_data(evidence: Evidence) -> Advice | None:
         return None
     serving = join_names(state.serving_members)
     headline = f"DATA MISSING: the cluster of {serving} serves clients, but lacks newer writes."
-    served = [evidence.missing_data.serving] if evidence.missing_data and evidence.missing_data.serving else []
-    details = [f"newer: {copy.description}: {explain_head(copy, served)}" for copy in copies]
+    missing = evidence.missing_data or MissingData(())
+    details = [f"newer: {copy.description}: {explain_missing_copy(copy, missing)}" for copy in copies]
     if not copies:
         headline = f"DATA NOT VERIFIED: {serving} serves clients as a cluster without {join_names(left_out)}."
     if unlisted := [name for name in left_out if name not in state.quorum.membership_by_host]:
@@ -260,10 +260,16 @@ def advise_on_member_without_data(evidence: Evidence) -> Advice | None:
     other_names = [host.name for host in state.observed.hosts if host.unsaved and host.name != name]
     details = tuple(f"{_describe_unsaved_data(state, other_name)}, too" for other_name in other_names)
     advice = Advice(f"{headline}.", (rebuild_step(state.cluster, name, text),), (name,), details=details)
-    if other_names and state.cluster.snapshots.stores:
-        backup = Command("snapshot-backup", cluster=state.cluster)
-        return advice.with_alternatives(run_step("A reboot would lose the data; to save it first", backup))
-    return advice
+    if not other_names or not state.cluster.snapshots.stores or _is_backed_up(evidence):
+        return advice
+    backup = Command("snapshot-backup", cluster=state.cluster)
+    return advice.with_steps(NextStep("fix", "Take a backup now, since a reboot would lose the data", backup))
+
+
+def _is_backed_up(evidence: Evidence) -> bool:
+    """Whether the newest backup has the revision that the members serve."""
+    revision = max(evidence.state.statuses[name].revision for name in evidence.state.serving_members)
+    return evidence.backup is not None and evidence.backup.data_position[1] >= revision
 
 
 def _describe_unsaved_data(state: ClusterState, name: str) -> str:

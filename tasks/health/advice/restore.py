@@ -28,7 +28,7 @@ from tasks.health.advice.steps import (
     recheck_step,
     require_store,
 )
-from tasks.machines.hosts.service_logs import is_publish_timeout
+from tasks.machines.hosts.service_logs import is_database_outdated, is_publish_timeout
 
 _FILE_OPTION = Options("--file", "PATH")
 _RESTORE_WITHOUT_LOG = (
@@ -278,6 +278,7 @@ def _list_salvage_steps(evidence: Evidence) -> list[NextStep]:
         for name, facts in evidence.state.facts.items()
         if name in evidence.damaged_members
         and facts.data_dir.database_bytes
+        and not is_database_outdated(facts.service.failure)  # such as the empty one that etcd creates for a lost one
         # Hosts report whole seconds: a write in the backup's own second may be later than the backup.
         and facts.data_dir.database_written >= int(backup.as_of)
     ]

@@ -1,17 +1,14 @@
-"""The steps that several diagnoses have in common, and what has to be done before a command can succeed. Pure."""
+"""The steps that several diagnoses have in common. Pure."""
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterable, Mapping, Sequence
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.commands import build_member_command
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.next_steps import NextStep, run_step
-from tasks.base.output.units import format_size
 from tasks.base.overrides import Override
-from tasks.data.cluster.disk_space import required_bytes_to_join, required_bytes_to_restore
 from tasks.data.cluster.member_ids import find_unstarted_founders
 from tasks.data.cluster.quorum import Quorum
 from tasks.data.cluster.state import ClusterState, from_data_dir_args
@@ -19,14 +16,9 @@ from tasks.data.snapshots.catalog import UnusableNewerData
 from tasks.errors import EtcdFlowsError, StoreElsewhere, join_remedies
 from tasks.health.advice.evidence import Evidence, NewestBackup
 from tasks.health.advice.model import Advice
-from tasks.machines.install.static_pod_checks import other_manifest_errors
-from tasks.machines.pki.plan import missing_ca_key_remedy
-from tasks.machines.pki.renewal import host_cert_path
 
 CHOOSE_DATA_STEP = NextStep("choose", "Choose the data to keep")
-_JOIN_FLOWS = frozenset({"add-member", "replace-member"})
-#: They need all hosts, or give up those that do not respond.
-_FLOWS_ON_ALL_HOSTS = frozenset({"adopt-cluster", "destroy-cluster", "disaster-restore"})
+JOIN_FLOWS = ("add-member", "replace-member")
 
 
 def join_names(names: Iterable[str]) -> str:
@@ -141,100 +133,3 @@ def require_store(advice: Advice, errors: Sequence[EtcdFlowsError], purpose: str
     remedies = join_remedies([error for error in errors if not isinstance(error, StoreElsewhere)] or errors)
     step = NextStep("store", Message(f"{task}: ", remedies) if remedies else task)
     return advice.with_details(*(error.message for error in errors)).with_steps(step)
-
-
-def add_prerequisites(evidence: Evidence, advice: Advice) -> Advice:
-    """Return the advice, with the hosts, the store and the disk space without which its commands would be refused."""
-    if advice.flows & _FLOWS_ON_ALL_HOSTS and "bring-back" not in advice.step_kinds:
-        advice = advice.with_steps(*bring_back_steps(evidence.state))
-    backup = evidence.backup
-    if backup and backup.stores_missing and "store" not in advice.step_kinds and _stores_data(evidence, advice):
-        advice = require_store(advice, backup.problems, "the data that is replaced is stored there")
-    advice = _require_ca_key(evidence, advice)
-    for flow in sorted(advice.flows):
-        advice = _require_disk_space(evidence, advice, flow)
-    return _require_stoppable_pods(evidence, advice)
-
-
-def _require_ca_key(evidence: Evidence, advice: Advice) -> Advice:
-    """Reinstalled hosts need certificates. A new cluster would otherwise get a new CA, which no client trusts."""
-    cluster, facts = evidence.cluster, evidence.state.facts
-    creates_cluster = "--from-snapshot" in advice.command.words
-    if not evidence.lacks_ca_key or not (creates_cluster or advice.flows & {*_JOIN_FLOWS, "disaster-restore"}):
-        return advice
-    reachable = cluster.with_only_hosts(facts)
-    if all(facts[host.name].file(host_cert_path(host, "peer")).present for host in reachable.hosts):
-        return advice
-    if not creates_cluster:
-        remedy = missing_ca_key_remedy(reachable, facts)
-        return advice.with_steps(NextStep("fix", Message("A host needs certificates, so ", remedy)))
-    directory = shlex.quote(str(cluster.pki.state_dir))
-    copy = f"install -d -m 700 {directory} && install -m 600 ca.crt ca.key {directory}"
-    text = f"In the directory with your copy of the CA, run `{copy}`; without it, all clients need new certificates"
-    return advice.with_steps(NextStep("fix", text))
-
-
-def _require_stoppable_pods(evidence: Evidence, advice: Advice) -> Advice:
-    """Add steps against other manifests of etcd, on the hosts whose members the advised command stops anyway."""
-    state = evidence.state
-    names = advice.members[:1] if advice.flow in _JOIN_FLOWS else ()
-    if advice.flow == "disaster-restore":
-        names = tuple(state.facts)
-    for host in state.cluster.with_only_hosts(state.facts.keys() & names).hosts:
-        for error in other_manifest_errors(host, state.facts[host.name]):
-            advice = advice.with_details(*describe_reasons({host.name: error.message}))
-            advice = advice.with_steps(*remedy_steps(error.remedy, [host.name]))
-    return advice
-
-
-def _stores_data(evidence: Evidence, advice: Advice) -> bool:
-    if "disaster-restore" in advice.flows:
-        return True
-    if advice.flow == "bootstrap-cluster":
-        return bool(evidence.hosts_with_unstored_data) and advice.members == evidence.hosts_with_unstored_data
-    facts = evidence.state.facts
-    return advice.flow in _JOIN_FLOWS and any(facts[name].data_dir.has_wal for name in advice.members if name in facts)
-
-
-def _require_disk_space(evidence: Evidence, advice: Advice, flow: str) -> Advice:
-    state = evidence.state
-    if flow == "disaster-restore":
-        backup_bytes = evidence.backup.db_bytes if evidence.backup else 0
-        db_bytes = max([backup_bytes, *(facts.data_dir.database_bytes for facts in state.facts.values())])
-        names, required_bytes = set(state.facts), required_bytes_to_restore(db_bytes)
-    elif flow in _JOIN_FLOWS and state.quorum:
-        names, required_bytes = set(advice.members[:1]), required_bytes_to_join(state.quorum.db_bytes)
-    else:
-        return advice
-    shortages = {
-        name: f"{state.cluster.host(name).paths.data_dir} has {format_size(free_bytes)} free"
-        for name, facts in state.facts.items()
-        if name in names and (free_bytes := facts.data_dir.free_bytes) is not None and free_bytes < required_bytes
-    }
-    if not shortages:
-        return advice
-    text = f"Free up disk space on {join_names(shortages)}: {flow} needs {format_size(required_bytes)}"
-    step = NextStep("space", text, members=tuple(shortages))
-    return advice.with_details(*describe_reasons(shortages)).with_steps(step)
-
-
-def describe_stake(evidence: Evidence) -> str:
-    """Say what the quorum means for clients; empty if it has not changed, or if that is unknown."""
-    if evidence.is_quorum_lost:
-        return "clients can't write until a majority of the members serves again"
-    if evidence.is_seen_down:
-        return f"{join_names(evidence.closed_members)}: connections from this machine to the client port are refused"
-    unread_names = evidence.state.blocking_errors.keys() - evidence.state.facts.keys()
-    if unread_names and not evidence.state.views:
-        return "it is unknown whether the cluster serves, since hosts could not be checked"
-    quorum = evidence.state.quorum
-    if quorum is None or quorum.unlisted_voters or evidence.alarms:
-        return ""
-    absent_count = len(quorum.voters) - len(quorum.healthy)
-    if not absent_count or evidence.state.views.keys() - quorum.healthy:  # a learner, or another cluster
-        return ""
-    # A member that we can't ask may serve nevertheless.
-    serving = f"{len(quorum.healthy)} of {len(quorum.voters)} members are seen to serve"
-    if quorum.tolerates_failures(absent_count + 1):
-        return f"{serving}; the cluster would survive one more failure"
-    return f"{serving}; one more failure may stop the cluster"

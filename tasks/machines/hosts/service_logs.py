@@ -43,14 +43,16 @@ _REJECTED_LOG = re.compile(
 )
 
 
+#: What etcd logs before it exits because its database is older than its log, as is one that it has just created.
+_OUTDATED_DATABASE = re.compile(r"failed to recover v3 backend from snapshot|recovering backend from snapshot error")
+
+
 #: What etcd logs before it exits because of the content of its data directory; docs/etcd-wont-start.md has examples.
 _REJECTED_DATA = re.compile(
     # Its database (bbolt, mvcc)
     r"invalid database|checksum error|file size too small|failed to get all reachable pages|Page expected to be"
     r"|invalid page type|invalid freelist page|page \d+ already freed|unexpected fault address|failed to unmarshal"
-    # A database that is older than the log
-    r"|failed to recover v3 backend from snapshot|recovering backend from snapshot error"
-    rf"|{_REJECTED_LOG.pattern}"
+    rf"|{_OUTDATED_DATABASE.pattern}|{_REJECTED_LOG.pattern}"
     # Data that its cluster does not accept
     r"|permanently removed from the cluster|data inconsistency with peers"
 )
@@ -156,6 +158,15 @@ def is_log_error(reason: str) -> bool:
         reason: Result of :func:`explain_service_failure`.
     """
     return bool(_REJECTED_LOG.search(reason))
+
+
+def is_database_outdated(reason: str) -> bool:
+    """Whether etcd has rejected an intact database, since it lacks entries that the log no longer has.
+
+    Args:
+        reason: Result of :func:`explain_service_failure`.
+    """
+    return bool(_OUTDATED_DATABASE.search(reason))
 
 
 def is_publish_timeout(reason: str) -> bool:

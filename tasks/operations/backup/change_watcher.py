@@ -189,7 +189,7 @@ class ChangeWatcher:
         return changes[len(stored) :]
 
     def _restored_externally_error(self, why: str) -> RestoredExternally:
-        message = f"{why}: the cluster was restored without etcd-flows"
+        message = f"{why}: the cluster was reset or restored"
         return RestoredExternally(message, host=self._client.host, remedy=_new_snapshot_remedy())
 
     def _look_up_lease_ttls(self, leases: Iterable[int]) -> None:

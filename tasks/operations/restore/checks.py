@@ -323,11 +323,11 @@ def _version_errors(
     if storage_version and parse_version(f"{storage_version}.0")[:2] > cluster_minor:
         newest = NEWEST_ETCD_VERSIONS.get(storage_version, storage_version)
         yield Refused(
-            f"{name} can only be read by etcd {storage_version} or later, this cluster has {version}",
+            f"{name} can only be read by etcd {storage_version} or later, but would be restored with etcd {version}",
             remedy=f'set `version: "{newest}"` below `etcd` in the cluster file',
         )
         return
-    message = f"the snapshot is from etcd {source_version}, this cluster has {version}"
+    message = f"the snapshot is from etcd {source_version}, but would be restored with etcd {version}"
     # Unlike an upgrade, a restore may skip minor versions: it starts a new log (seen: 3.5.36 to 3.7.4). The trial start
     # shows before the outage whether this etcd opens the data.
     if source_minor < cluster_minor and Override.OTHER_VERSION not in accept:

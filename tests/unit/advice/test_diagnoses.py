@@ -42,6 +42,7 @@ from tasks.machines.pki.renewal import host_cert_path
 from tasks.machines.preflight.probe import ListeningSocket
 from tasks.machines.ssh.errors import SshTarget, classify_ssh_error
 from tasks.machines.ssh.host_keys import HostKeyTrust, UntrustedHostKey
+from tests.support.members.advice import advise_with_blockers
 from tests.support.members.member_facts import CLUSTER, HOSTS, Condition, make_cluster_state, make_state_with_versions
 from tests.support.restore.restores import make_cluster
 
@@ -615,7 +616,7 @@ def test_the_member_of_a_lost_node_is_removed_and_not_replaced() -> None:
 def test_a_copy_of_a_manifest_is_not_moved_while_the_quorum_needs_its_member(
     conditions: str, is_moved: bool, data_dir: str
 ) -> None:
-    advice = diagnose(replace(observe_copied_manifest(conditions, data_dir), backup=BACKUP))
+    advice = advise_with_blockers(replace(observe_copied_manifest(conditions, data_dir), backup=BACKUP))
     assert ("etcd.yaml.bak" in advice.text) == is_moved, advice.text
     assert ("whose data was written last" in advice.text) == (is_moved and data_dir != "/var/lib/etcd")
 

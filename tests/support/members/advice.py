@@ -1,0 +1,19 @@
+"""The advice as check-cluster gives it, for a state that a test has made up."""
+
+from __future__ import annotations
+
+from flows.checks.refusals import CHECKS
+from tasks.base.run import Run
+from tasks.health.advice.evidence import Evidence
+from tasks.health.advice.model import Advice
+from tasks.health.observe import Observation
+from tasks.health.registry import find_blockers, run_checks
+
+
+def advise_with_blockers(evidence: Evidence) -> Advice:
+    """Return the advice, after the flows that it names were asked whether they would refuse."""
+    observation = Observation(evidence)
+    with Run():
+        results = run_checks(CHECKS, observation)
+    blockers = {flow: find_blockers(results, flow) for flow in observation.advice.flows}
+    return observation.with_evidence(blockers=blockers).advice
