@@ -141,7 +141,12 @@ def plan_restore(restore: Restore) -> Plan:
             on_success=partial(publish_completion, restore),
         ),
         Stage(phases.verify_kubernetes(restore), on_failure=report_api_failure()),
-        Stage(phases.store_previous_data(restore), title="after the restore", on_failure=report_storage_failure()),
+        Stage(
+            phases.store_data_that_was_restored(restore),
+            phases.store_previous_data(restore),
+            title="after the restore",
+            on_failure=report_storage_failure(),
+        ),
         Stage(
             phases.back_up_restored_data(restore),
             on_failure=warn_and_continue("no backup was taken after the restore", restore.cluster, "snapshot-backup"),

@@ -5,12 +5,13 @@ Part of ``make interruptions``: too slow for every test run; :mod:`tests.e2e.tes
 
 from __future__ import annotations
 
+import json
 import time
 
 import pytest
 
 from tests.lab.lab import Lab
-from tests.support.cli.cluster_cli import data_dir, lose_data, read_state_file
+from tests.support.cli.cluster_cli import KILLED_CLI, data_dir, lose_data, read_state_file
 from tests.support.cli.fixtures import MakeProduct
 from tests.support.interruptions.injection import (
     KILLED,
@@ -21,7 +22,14 @@ from tests.support.interruptions.injection import (
     interrupt,
     wait_until_hosts_are_clean,
 )
-from tests.support.restore.scenario import AFTER, BEFORE, RestoreScenario, assert_one_cluster, prepare_scenario
+from tests.support.restore.scenario import (
+    AFTER,
+    BEFORE,
+    RestoreScenario,
+    assert_one_cluster,
+    prepare_scenario,
+    read_revision,
+)
 from tests.support.skips import needs_real_power_cuts
 
 pytestmark = needs_real_power_cuts()
@@ -56,16 +64,34 @@ def test_the_hold_and_the_switch_survive_a_power_cut(scenario: RestoreScenario, 
     assert_one_cluster(scenario.hosts, BEFORE)
 
 
+@pytest.mark.parametrize("point", ["done/etcd-01/switch", "done/etcd-03/gate", "start/*/store-source"])
+def test_the_survivors_data_is_stored_if_the_restore_is_killed_after_its_commit(
+    scenario: RestoreScenario, point: str
+) -> None:
+    scenario.write_later_changes()
+    product, revision = scenario.product, read_revision(scenario.hosts[2])
+    for machine in scenario.hosts[:2]:
+        lose_data(machine)
+    assert product.run("disaster-restore", "--confirm", "prod-a", program=(*KILLED_CLI, point)).code < 0
+    product.follow_advice()
+    manifests = [json.loads(path.read_bytes()) for path in product.store_dir.glob("*/manifests/*.json")]
+    assert ("safety", revision) in [(manifest["kind"], manifest["revision_max"]) for manifest in manifests]
+    assert_one_cluster(scenario.hosts, AFTER)
+
+
 #: Each step once: the point, the interruption, and how many members have lost their data. If any have, the newest data
 #: is restored; otherwise, an earlier state of a healthy cluster.
 CASES = [
     ("*/push", KILLED, 2),
     ("*/push", POWER_CUT, 0),
+    ("etcd-03/push 3", KILLED, 2),  # the third command of the step: the survivor copies its own database
+    ("etcd-03/push 4", POWER_CUT, 2),  # it gets the blocks that differ
+    ("etcd-03/note", POWER_CUT, 2),
     ("*/unpack", KILLED, 0),
     ("*/unpack", POWER_CUT, 2),
     ("*/hold", KILLED, 0),
     ("*/hold", POWER_CUT, 0),
-    ("*/hold 2", KILLED, 2),  # the second command of the step
+    ("*/hold 2", KILLED, 2),
     ("*/compare", POWER_CUT, 2),
     ("etcd-01/switch", KILLED, 2),
     ("etcd-01/switch", POWER_CUT, 0),
@@ -92,7 +118,7 @@ def test_advice_after_an_interrupted_restore_leads_to_one_cluster(
         lose_data(machine)
     before = {read_state_file(machine)["TIMELINE"] for machine in scenario.hosts}
     step, _, repetition = point.partition(" ")
-    points = [(f"in/{step}", fault) for fault in (*([NO_FAULT] if repetition else []), kind)]
+    points = [(f"in/{step}", fault) for fault in (*[NO_FAULT] * (int(repetition or 1) - 1), kind)]
     words = ("--confirm", "prod-a") if lost_count else scenario.arguments
     run = interrupt(scenario.product, scenario.hosts, points, *words, flow="disaster-restore")
     wait_until_hosts_are_clean(run, scenario.hosts)

@@ -50,16 +50,21 @@ def cluster(lab: Lab, make_product: MakeProduct) -> RunningCluster:
     return bootstrap_with_store(make_product(), lab.boot_fresh_hosts(3))
 
 
-def test_a_safety_snapshot_is_restored_if_only_it_has_the_newest_writes(cluster: RunningCluster) -> None:
-    product, hosts = cluster.product, cluster.hosts
+@pytest.mark.parametrize("has_files", [False, True], ids=["in a safety snapshot", "in a prepared directory"])
+def test_the_newest_writes_are_restored_if_the_survivor_is_lost_during_its_restore(
+    cluster: RunningCluster, *, has_files: bool
+) -> None:
+    product, hosts, prefix = cluster.product, cluster.hosts, f"survivor-{has_files}"
     product.run_ok("snapshot-backup")
-    write_keys(hosts[0], "safety", 5)
+    write_keys(hosts[0], prefix, 5)
     lose_data(hosts[0])
     lose_data(hosts[1])
+    if not has_files:
+        hosts[2].exec(f"rm -r {data_dir(hosts[2])}/member")
     assert product.run("disaster-restore", *CONFIRM, program=(*KILLED_CLI, "done/etcd-01/unpack")).code < 0
     lose_data(hosts[2])
     run_printed_command(cluster, check(cluster, "members-held")["command"])
-    assert count_keys(hosts[0], "safety") == 5
+    assert count_keys(hosts[0], prefix) == 5
     check(cluster, "healthy")
 
 

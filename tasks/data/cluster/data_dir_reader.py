@@ -26,7 +26,13 @@ from tasks.data.snapshots.capture.data_dir_copy import DataDirListing
 from tasks.data.snapshots.capture.importing import ImportableDatabase, import_database
 from tasks.data.snapshots.capture.upload import build_backup_request, open_upload_target, store_snapshot
 from tasks.data.snapshots.database.bolt_file import BoltFile
-from tasks.data.snapshots.database.contents import append_checksum, check_local_disk_space, read_database_contents
+from tasks.data.snapshots.database.contents import (
+    DatabaseContents,
+    DatabaseDigest,
+    append_checksum,
+    check_local_disk_space,
+    read_database_contents,
+)
 from tasks.data.snapshots.format.manifest import SnapshotKind, new_snapshot_id
 from tasks.data.snapshots.replay.log_tail import LogTail
 from tasks.data.snapshots.replay.member_log import MemberLog, read_member_log
@@ -63,12 +69,12 @@ class DataDirCopy:
         status: The member's status according to that database. Compare only its cluster id, term, index and revision
             with others.
         binaries: The programs that read it.
-        keys: Number of live keys.
         read_at: When the copy was started.
         problem: Why the database may lack entries that the member knew to be committed; None if there is no sign of it.
         tail: The entries of the log that the database lacks; None if there is no log.
         hashkv: The hash of its newest revision; None if etcd does not start on the database.
         timeline: The timeline of the data; None if unknown.
+        digest: That of the database, whose pages were verified, with its checksum; None if there is a problem.
     """
 
     host: Host
@@ -76,12 +82,18 @@ class DataDirCopy:
     database: Path
     status: MemberStatus
     binaries: LocalEtcdBinaries
-    keys: int
+    contents: DatabaseContents = field(repr=False)
     read_at: datetime
     problem: DataDirProblem | None = None
     tail: LogTail | None = field(default=None, repr=False)
     hashkv: HashKV | None = None
     timeline: Timeline | None = None
+    digest: DatabaseDigest | None = None
+
+    @property
+    def keys(self) -> int:
+        """Number of live keys."""
+        return self.contents.keys
 
     @property
     def has_whole_log(self) -> bool:
@@ -202,7 +214,7 @@ class DataDirReader:
         self, host: Host, listing: DataDirListing, copy_files: Callable[[DataDirListing, Path, Shell | None], Path]
     ) -> tuple[DataDirListing, Path]:
         shell = Shell(host) if listing.host else None
-        emit("start", f"copy {listing.where} ({format_size(listing.bytes)})", host=listing.host or None)
+        emit("detail", f"copy {listing.where} ({format_size(listing.bytes)})", host=listing.host or None)
         check_local_disk_space(self.scratch, 2 * listing.bytes + MEMBER_DISK_OVERHEAD_BYTES)
         target = self._create_target(host)
         try:
@@ -256,15 +268,14 @@ class DataDirReader:
         cluster_id = f"{replay.log.cluster_id:x}" if replay.log.cluster_id else ""
         status = replace(status, cluster_id=cluster_id, version=binaries.version)
         tail = LogTail.from_log(listing.where, replay.log, replay.last_index)
-        copy = DataDirCopy(host, listing, database, status, binaries, contents.keys, datetime.now(UTC), tail=tail)
+        copy = DataDirCopy(host, listing, database, status, binaries, contents, datetime.now(UTC), tail=tail)
         copy = replace(copy, hashkv=self._read_hash(copy))
         if _may_lack_entries(replay):
             doubt = f"{listing.where}: writes after revision {contents.revision} may be missing"
             emit("warning", f"{doubt}, since the write-ahead log is damaged, or lacks entries")
             return replace(copy, problem="damaged-log")
-        append_checksum(database)
         emit("detail", f"{listing.where}: revision {contents.revision}")
-        return copy
+        return replace(copy, digest=append_checksum(database))
 
     def _inspect_database(
         self, host: Host, listing: DataDirListing, database: Path, binaries: LocalEtcdBinaries
@@ -274,7 +285,7 @@ class DataDirReader:
         except SnapshotError as error:
             raise data_dir_copy.unusable_data_dir_error(listing, error) from error
         status = data_dir_copy.member_status_from_database(host, contents, listing.bytes)
-        copy = DataDirCopy(host, listing, database, status, binaries, contents.keys, datetime.now(UTC))
+        copy = DataDirCopy(host, listing, database, status, binaries, contents, datetime.now(UTC))
         # Without a hash, nothing would show that it has other writes than a copy with a higher revision.
         with suppress(EtcdFlowsError):
             return replace(copy, hashkv=self._read_hash(copy))

@@ -21,7 +21,14 @@ from tasks.data.cluster.hashes import (
     get_full_hashes,
     has_equal_hashes,
 )
-from tasks.data.cluster.member_status import MemberReports, get_member_list, get_member_reports
+from tasks.data.cluster.member_status import (
+    MemberReports,
+    find_unready_members,
+    get_member_list,
+    get_member_reports,
+    may_have_quorum,
+    predict_unready_members,
+)
 from tasks.data.cluster.state import ClusterState, build_cluster_state
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.machines.etcd.connect import check_password_readable
@@ -68,8 +75,17 @@ def _is_electing(state: ClusterState) -> bool:
 
 
 def refresh_state(state: ClusterState, facts: Mapping[str, HostFacts]) -> ClusterState:
-    """The state with newer facts of its hosts, such as those read under the lock; the members are queried again."""
-    return inspect_members(state.cluster, facts, state.host_errors, lost_hosts=state.lost_hosts)
+    """The state with newer facts of its hosts, such as those read under the lock; the members are queried again.
+
+    One that has not answered is left out if the same processes run as before, and are too few for a quorum.
+    """
+    has_same_processes = _list_processes(facts) == _list_processes(state.facts)
+    unready = find_unready_members(state) if has_same_processes else {}
+    return inspect_members(state.cluster, facts, state.host_errors, lost_hosts=state.lost_hosts, unready=unready)
+
+
+def _list_processes(facts: Mapping[str, HostFacts]) -> dict[str, int]:
+    return {name: host_facts.service.main_pid for name, host_facts in facts.items()}
 
 
 def inspect_members(
@@ -78,6 +94,8 @@ def inspect_members(
     errors: Mapping[str, EtcdFlowsError] | None = None,
     reports: MemberReports | None = None,
     lost_hosts: Collection[str] = (),
+    *,
+    unready: Mapping[str, EtcdFlowsError] | None = None,
 ) -> ClusterState:
     """Ask the members, and combine what they and the hosts report.
 
@@ -86,16 +104,20 @@ def inspect_members(
         errors: The errors of the others.
         reports: The reports from :func:`get_member_reports`; None to query the members now.
         lost_hosts: Names of hosts that the operator has declared permanently lost.
+        unready: The errors of the members that are known not to answer, by name; they are not asked.
 
     Raises:
         InputError: The password of ``client_login`` can't be read.
         LoginFailed: The members that were queried now reject the login; that must not pass for a lost quorum.
     """
     check_password_readable(cluster)
-    views, member_errors = reports or get_member_reports(cluster, facts, lost_hosts)
+    # If there can't be a quorum, the member list is needed anyway, and shows who is not worth asking.
+    member_list = () if reports or may_have_quorum(cluster, facts, lost_hosts) else get_member_list(cluster, facts)
+    unready = {**predict_unready_members(cluster, facts, lost_hosts, member_list), **(unready or {})}
+    views, member_errors = reports or get_member_reports(cluster, facts, lost_hosts, unready)
     if reports is None and not views:
         check_login_accepted(member_errors.values())
-    member_list = () if views else get_member_list(cluster, facts)
+    member_list = () if views else member_list or get_member_list(cluster, facts)
     state = build_cluster_state(cluster, facts, errors, views, member_list, lost_hosts)
     if hashes := _get_alarm_hashes(state):
         state = build_cluster_state(cluster, facts, errors, views, member_list, lost_hosts, alarm_hashes=hashes)

@@ -12,7 +12,7 @@ from functools import partial
 
 from tasks.base.config.cluster import Cluster, Host, MemberEndpoint
 from tasks.data.cluster.data_dir_reader import DataDirCopy
-from tasks.data.cluster.member_status import get_member_statuses, hosts_with_running_member
+from tasks.data.cluster.member_status import get_current_statuses, hosts_with_running_member
 from tasks.data.cluster.state import ClusterState, data_dir_timeline_number, unmanaged_timeline_number
 from tasks.data.copies.data_copy import DataCopy, Difference
 from tasks.data.copies.hash_readers import HashReader
@@ -122,7 +122,7 @@ def read_running_members(
     members: Sequence[Host | MemberEndpoint]
     if state:
         members = hosts_with_running_member(cluster, state.facts)
-        statuses = get_member_statuses(cluster, state.facts, state.lost_hosts)
+        statuses = get_current_statuses(state)
     else:
         members = [cluster.member(name) for name in views]
         statuses, _ = run_on_hosts(members, get_member_status.submit)

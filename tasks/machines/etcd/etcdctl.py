@@ -60,6 +60,7 @@ _DISK_FULL_EXIT_CODE = 73
 _REFUSED_EXIT_CODE, _NOT_FOUND_EXIT_CODE = 126, 127
 _MEMBER_LIST_REQUEST = "member list (needs a quorum)"
 _ETCDCTL_LOGIN_SCRIPT = load_script(__file__, "etcdctl_login.sh")
+_PRINT_SNAPSHOT_SCRIPT = load_script(__file__, "print_snapshot.sh")
 _SAVE_SNAPSHOT_SCRIPT = load_script(__file__, "save_snapshot.sh")
 
 #: Seconds that a script may take longer than the request in it.
@@ -277,6 +278,16 @@ def etcdctl_function(host: Host, *, timeout: float = 5.0) -> str:
         return shell_function("run_etcdctl", command)
     login = shell_assignments(etcd_login_user=host.login.user, etcd_login_password=host.login.read_password().reveal())
     return login + shell_function("call_etcdctl", command) + _ETCDCTL_LOGIN_SCRIPT
+
+
+def print_snapshot_script(host: Host) -> str:
+    """Return a script that prints a snapshot of the member, without any verification, and needs no disk space.
+
+    See :func:`etcdctl_function` for where it may be used.
+    """
+    records = host.paths.record_dir
+    values = shell_assignments(records=records, place=f"{records}/capture-{secrets.token_hex(8)}")
+    return values + etcdctl_function(host, timeout=2) + _PRINT_SNAPSHOT_SCRIPT
 
 
 def parse_member_status(name: str, text: str) -> MemberStatus:

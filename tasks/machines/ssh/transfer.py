@@ -15,14 +15,16 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import copy_context
 from dataclasses import dataclass
+from functools import partial
 from io import BufferedReader
 from pathlib import Path
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from tasks.base.output.progress import MeteredFile, ProgressMeter
 from tasks.base.run import announce_retry
 from tasks.base.untrusted_input import translate_parse_errors
 from tasks.errors import CommandTimeout, HostError, InputError, TransientHostError
+from tasks.machines.ssh.block_checksums import choose_block_bytes, compute_block_checksums, find_differing_ranges
 from tasks.machines.ssh.compression import (
     COMPRESS_COMMANDS,
     DECOMPRESS_COMMANDS,
@@ -33,7 +35,7 @@ from tasks.machines.ssh.compression import (
     decompress_received,
 )
 from tasks.machines.ssh.link_speed import is_worth_compressing
-from tasks.machines.ssh.scripts import load_script, shell_assignments
+from tasks.machines.ssh.scripts import as_owner_script, load_script, shell_assignments
 from tasks.machines.ssh.shell import ScriptOutput, Shell
 
 PUSH_RANGE_BYTES = 120 << 20  # bytes; three ranges on one connection stay below 512 MiB
@@ -44,7 +46,28 @@ PULL_CHUNK_BYTES = 1 << 20  # bytes
 _DD_BLOCK_BYTES = 128 << 10
 
 
-def push_file(shell: Shell, local: Path, remote: str, *, sha256: str, pack: bool = False, verify: bool = True) -> None:
+class SimilarData(NamedTuple):
+    """Data that a host has, or can get, and that is mostly the same as a file, at the same offsets.
+
+    Args:
+        print_script: Prints it, and runs as root. It may fail at any point.
+        owner_of: The directory whose owner writes the file.
+    """
+
+    print_script: str
+    owner_of: str
+
+
+def push_file(
+    shell: Shell,
+    local: Path,
+    remote: str,
+    *,
+    sha256: str,
+    pack: bool = False,
+    verify: bool = True,
+    similar: SimilarData | None = None,
+) -> None:
     """Copy a file to a host: completely, or not at all. Only its owner can read it there.
 
     It is not synced, since these files are deleted before long: after a power cut, call this again.
@@ -58,6 +81,7 @@ def push_file(shell: Shell, local: Path, remote: str, *, sha256: str, pack: bool
         sha256: The SHA-256 of the file, in hex.
         pack: Whether the data may be compressed for the transfer.
         verify: Whether to compare the SHA-256 before the rename; false if the reader of the file checks its content.
+        similar: The host starts with this, and gets only the blocks that differ; such a call resumes nothing.
 
     Raises:
         InputError: A path is not absolute, or the file can't be read.
@@ -70,12 +94,15 @@ def push_file(shell: Shell, local: Path, remote: str, *, sha256: str, pack: bool
     with _open_local_file(local) as file, ProgressMeter(f"copying {local.name}", host=shell.host.name) as meter:
         upload = _Upload(shell, file, _Destination(remote, local.stat().st_size, sha256, verify), pack, meter)
         for is_last_attempt in (False, True):
-            upload.send()
+            if similar and not is_last_attempt:
+                upload.send_differences(similar)
+            else:
+                upload.send()
             if upload.finish(is_last_attempt=is_last_attempt):
                 break
 
 
-def pull_file(shell: Shell, remote: str, *, verify: bool = True) -> Iterator[bytes]:
+def pull_file(shell: Shell, remote: str, *, verify: bool = True, pack: bool = False) -> Iterator[bytes]:
     """Read a file from a host.
 
     If the connection is slow, the host compresses it. A link of another user gives no access to what that user can't
@@ -84,6 +111,7 @@ def pull_file(shell: Shell, remote: str, *, verify: bool = True) -> Iterator[byt
     Args:
         verify: Whether to compare its SHA-256 at the end, so that it must not change meanwhile. False for a log that a
             process writes to, or for a file with a checksum of its own.
+        pack: Whether to use the host's zstd on any connection; that takes less time than SSH needs for the whole file.
 
     Yields:
         Its content, up to 1 MiB at a time; no data is repeated when the connection breaks.
@@ -94,7 +122,7 @@ def pull_file(shell: Shell, remote: str, *, verify: bool = True) -> Iterator[byt
         TransientHostError: The connection keeps breaking.
     """
     quoted = shlex.quote(remote)
-    yield from _pull(shell, _Source(remote, f"stat -L -c %s -- {quoted}", f"read_file {quoted}"), verify=verify)
+    yield from _pull(shell, _Source(remote, f"stat -L -c %s -- {quoted}", f"read_file {quoted}", pack), verify=verify)
 
 
 def pull_open_file(shell: Shell, name: str, open_script: str) -> Iterator[bytes]:
@@ -114,11 +142,13 @@ class _Source:
 
     Args:
         read_script: Ends in a command to which operands of dd(1) can be added, in bytes.
+        pack: See :func:`pull_file`.
     """
 
     name: str
     size_script: str
     read_script: str
+    pack: bool = False
 
 
 def _pull(shell: Shell, source: _Source, *, verify: bool) -> Iterator[bytes]:
@@ -162,7 +192,9 @@ class _Download:
         with translate_parse_errors(shell.host.name):
             self.total = int(size_text)
         self.codec: TransferCodec | None = None
-        if self.retry_policy.run(lambda: is_worth_compressing(shell.host, self.total)):
+        if source.pack and shell.host.connection == "ssh" and "zstd" in available_codecs:
+            self.codec = "zstd"
+        elif self.retry_policy.run(lambda: is_worth_compressing(shell.host, self.total)):
             self.codec = next((name for name in TRANSFER_CODECS if name in available_codecs), None)
 
     @property
@@ -248,6 +280,14 @@ sum_of() { got=$(sum <"$1"); echo "${got%% *}"; }
 _LIST_CODECS_SCRIPT = 'for name in $codecs; do if command -v "$name" >/dev/null; then echo "$name"; fi; done\n'
 _BEGIN_UPLOAD_SCRIPT = load_script(__file__, "begin_upload.sh")
 
+# An earlier attempt may still be writing to the file that is removed here.
+_COPY_INPUT_SCRIPT = r"""
+[ -d "$d" ] || (umask 022; mkdir -p -- "$d")
+rm -f -- "$p" "$f"
+dd of="$p" bs=1M count="$size" iflag=count_bytes,fullblock status=none
+SHELL=/bin/sh split -b "$block" --filter="$print_checksum" -- "$p" || :
+"""
+
 _WRITE_RANGE_SCRIPT = r"""
 {unpack}dd of="$p" bs={block} seek={offset} oflag=seek_bytes conv=notrunc iflag=fullblock status=none
 [ "$(stat -c %s -- "$p")" -ge {end} ] || {{ echo "the input ended early" >&2; exit 74; }}
@@ -284,17 +324,42 @@ class _Upload:
             previous_offset = offset
             try:
                 while offset < self.destination.bytes:
-                    offset = self._send_range(offset)
+                    offset = self._send_range(offset, self.destination.bytes)
             except TransientHostError as error:
                 self.retry_policy.wait_or_raise(error)
             else:
                 return
 
+    def send_differences(self, similar: SimilarData) -> None:
+        """Let the host copy similar data, then send the blocks that differ from it."""
+        destination = self.destination
+        with ThreadPoolExecutor(1, thread_name_prefix="hash") as pool:
+            checksums = pool.submit(compute_block_checksums, Path(self.file.name), destination.sha256)
+            host_checksums = self._copy_on_host(similar)
+        for offsets in find_differing_ranges(destination.bytes, checksums.result(), host_checksums):
+            for offset in offsets[::PUSH_RANGE_BYTES]:
+                self.retry_policy.run(partial(self._send_range, offset, offsets.stop))
+
+    def _copy_on_host(self, similar: SimilarData) -> list[str]:
+        """Write the data to the temporary file, and choose the codec; returns the checksums of its blocks."""
+        size = self.destination.bytes
+        values = shell_assignments(block=str(choose_block_bytes(size)), print_checksum=f"{_CHECKSUM_FUNCTIONS}sum")
+        copy = as_owner_script(similar.owner_of, self.destination.shell_variables + values + _COPY_INPUT_SCRIPT)
+        script = f"{self._list_codecs_script}echo ----\n(\n{similar.print_script}) </dev/null 2>/dev/null | {copy}"
+        root_shell, what = Shell(self.shell.host, self.shell.guard), f"writing {self.destination.remote}"
+        output = self.retry_policy.run(lambda: root_shell.run(script, timeout=timeout_for_bytes(size), what=what))
+        codecs, _, checksums = output.text.partition("----")
+        self.codec = choose_transfer_codec(self.file, size, codecs.split())
+        return [line.partition(" ")[0] for line in checksums.strip().splitlines()]
+
+    @property
+    def _list_codecs_script(self) -> str:
+        return shell_assignments(codecs=" ".join(TRANSFER_CODECS if self.may_compress else ())) + _LIST_CODECS_SCRIPT
+
     def _read_resume_offset(self) -> int:
         """Return the number of bytes that the host already has, and choose the codec for the rest."""
-        codecs = shell_assignments(codecs=" ".join(TRANSFER_CODECS if self.may_compress else ()))
         script = (
-            self.destination.shell_variables + codecs + _CHECKSUM_FUNCTIONS + _BEGIN_UPLOAD_SCRIPT + _LIST_CODECS_SCRIPT
+            self.destination.shell_variables + _CHECKSUM_FUNCTIONS + _BEGIN_UPLOAD_SCRIPT + self._list_codecs_script
         )
         timeout, what = timeout_for_bytes(self.destination.bytes), f"checking {self.destination.remote}"
         first_line, *available_codecs = self.retry_policy.run(
@@ -306,9 +371,9 @@ class _Upload:
         with translate_parse_errors(self.shell.host.name):
             return int(first_line)
 
-    def _send_range(self, offset: int) -> int:
-        """Send the range that starts at an offset; returns the offset of the next one."""
-        count = min(PUSH_RANGE_BYTES, self.destination.bytes - offset)
+    def _send_range(self, offset: int, end: int) -> int:
+        """Send the range that starts at an offset, up to ``end`` at most; returns the offset of the next one."""
+        count = min(PUSH_RANGE_BYTES, end - offset)
         unpack = f"{DECOMPRESS_COMMANDS[self.codec]} | " if self.codec else ""
         script = self.destination.shell_variables + _WRITE_RANGE_SCRIPT.format(
             unpack=unpack, block=_DD_BLOCK_BYTES, offset=offset, end=offset + count

@@ -14,6 +14,7 @@ from itertools import chain
 from pathlib import Path
 
 from tasks.base.config.cluster import Cluster
+from tasks.base.local.invoking_user import borrow_input_file
 from tasks.base.messages import Command, Message, Options
 from tasks.base.output.progress import emit
 from tasks.base.output.units import format_size, format_time
@@ -28,7 +29,12 @@ from tasks.data.copies.latest import (
 from tasks.data.copies.stored_copies import list_stored_copies
 from tasks.data.snapshots.capture.importing import read_file_pieces, verify_database_file
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry, SnapshotRepository, newer_data_errors
-from tasks.data.snapshots.database.contents import check_local_disk_space, read_database_contents
+from tasks.data.snapshots.database.contents import (
+    DatabaseContents,
+    DatabaseDigest,
+    check_local_disk_space,
+    read_database_contents,
+)
 from tasks.data.snapshots.database.unpacking import is_packed_file, unpack_snapshot_file
 from tasks.data.snapshots.display.snapshots import describe_rebuilt_state
 from tasks.data.snapshots.download.fetch import FetchedSnapshot, download_snapshot
@@ -88,7 +94,7 @@ def fetch_source(
         SnapshotError, StoreCorrupt: It is damaged in all stores; the error names the backup before it.
     """
     if choice.file:
-        path = Path(choice.file)
+        path = borrow_input_file(Path(choice.file), scratch)
         source_file = path if is_packed_file(path) else _copy_named_file(path, scratch)  # unpacking copies it, too
         plain_file = unpack_snapshot_file(source_file, scratch, cluster).replace(scratch / path.name)
         return add_store_contents(cluster, read_source_file(cluster, plain_file))
@@ -348,8 +354,11 @@ def _describe_stores(repository: SnapshotRepository) -> OtherCopies:
     )
 
 
-def read_source_file(cluster: Cluster, path: Path) -> RestoreSource:
+def read_source_file(cluster: Cluster, path: Path, digest: DatabaseDigest | None = None) -> RestoreSource:
     """Verify a database file on this machine, and describe it by what it contains.
+
+    Args:
+        digest: Its digest, if its checksum was compared while it was written.
 
     Raises:
         InputError: It can't be read, or is no database.
@@ -358,15 +367,22 @@ def read_source_file(cluster: Cluster, path: Path) -> RestoreSource:
     tools = fetch_worker_tools(cluster)
     with ContextThreadPool(1) as pool:  # both read the whole file, in parallel on two cores
         page_check = pool.submit(verify_database_pages, path, tools)
-        digest = verify_database_file(path)
+        digest = digest or verify_database_file(path)
         contents = read_database_contents(path)
+    return describe_source_file(path, digest, contents, page_check.result().revision)
+
+
+def describe_source_file(
+    path: Path, digest: DatabaseDigest, contents: DatabaseContents, revision: int
+) -> RestoreSource:
+    """Describe a database file on this machine that has been verified and read."""
     return RestoreSource(
         name=f"file:{path.name}",
         path=path,
         bytes=digest.bytes,
         sha256=digest.sha256,
         has_checksum=digest.has_trailer,
-        revision=page_check.result().revision,
+        revision=revision,
         contents=contents,
         taken_at=path.stat().st_mtime,
     )

@@ -213,6 +213,22 @@ class Restore:
         """Whether the cluster served no client before the restore."""
         return self.state.quorum is None and not self.request.creates_cluster
 
+    @property
+    def may_accept_writes(self) -> bool:
+        """Whether the previous cluster may have a quorum at any time until it is stopped.
+
+        It can't if half of its voters have no data, and a service that refuses to start without.
+        """
+        voters = [host for host in self.state.observed.hosts if self.state.current_timeline_number in host.votes]
+        locked_out = [host for host in voters if self._is_unable_to_start(host.name)]
+        return bool(self.state.views) or not voters or 2 * len(locked_out) < len(voters)
+
+    def _is_unable_to_start(self, name: str) -> bool:
+        facts = self.state.facts.get(name)
+        if facts is None or facts.service.running or not get_host_kind(self.cluster.host(name)).reads_state_file:
+            return False
+        return not any(directory.log or directory.start_empty for directory in facts.data_dir.all)
+
     def measure_outage(self, outcome: Outcome, until: Milestone, since: Milestone = Milestone.STOPPED) -> float | None:
         """Seconds between two milestones; from the start of the run if the cluster was down by then.
 

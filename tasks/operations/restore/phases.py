@@ -24,8 +24,11 @@ from tasks.machines.plans.model import Phase, RunContext, Step
 from tasks.machines.plans.phases import ClusterPhase, HostPhase, host_phase
 from tasks.operations.restore.hooks import plan_before_stop_hooks, plan_post_verification_hooks
 from tasks.operations.restore.model import Milestone, Restore
+from tasks.operations.restore.nearby_data import find_nearby_data
 from tasks.operations.restore.previous_data import (
     check_previous_data_can_be_stored,
+    find_kept_source_dir,
+    list_data_dirs_to_note,
     list_data_dirs_to_store,
     list_members_without_files,
     list_running_members_to_store,
@@ -35,6 +38,7 @@ from tasks.operations.restore.previous_data import (
     store_source,
 )
 from tasks.operations.restore.previous_snapshots import Replacement
+from tasks.operations.restore.raft_index import plan_raft_index
 from tasks.operations.restore.unpack import PushSnapshot, UnpackSnapshot
 from tasks.operations.restore.verification import (
     CompareRevision,
@@ -53,11 +57,22 @@ def verify_storage(restore: Restore) -> Phase:
 
 
 def store_data_to_restore(restore: Restore) -> Phase:
-    """If a member's data is restored, store it as a snapshot."""
+    """If a member's data is restored, and is not in a directory that its host keeps, store it as a snapshot."""
+    return _plan_source_storage(restore, is_due=find_kept_source_dir(restore) is None)
+
+
+def store_data_that_was_restored(restore: Restore) -> Phase:
+    """If the restored data is still in its member's previous directory, store it now that clients don't wait for it."""
+    return _plan_source_storage(restore, is_due=find_kept_source_dir(restore) is not None)
+
+
+def _plan_source_storage(restore: Restore, *, is_due: bool) -> Phase:
     source = restore.data.source
     step = Step("", "store-source", f"write the data of {source.name} to all stores, as a snapshot")
-    steps = (step,) if source.unstored and restore.cluster.snapshots.stores else ()
-    return ClusterPhase("store-source", "store the data to restore", steps, partial(store_source, restore))
+    steps = (step,) if is_due and source.unstored and restore.cluster.snapshots.stores else ()
+    return ClusterPhase(
+        "store-source", f"store the data of {source.host or source.name}", steps, partial(store_source, restore)
+    )
 
 
 def store_data_without_files(restore: Restore) -> Phase:
@@ -98,7 +113,9 @@ def _copy_steps(restore: Restore, host: Host) -> Iterator[Step]:
     data = restore.data
     # The new directory is named after the time of the run, so a plan can't name it.
     summary = f"copy {data.source.name} ({format_size(data.bytes)}) to {host.paths.data_dir}"
-    yield Step(host.name, "push", summary, PushSnapshot(restore.file, data))
+    if nearby := find_nearby_data(restore.state, data, host):
+        summary += f", {nearby.origin}"
+    yield Step(host.name, "push", summary, PushSnapshot(restore.file, data, nearby))
     summary, why = "unpack it into a new directory there", ""
     if data.revision_bump:
         summary += f", revisions raised by {data.revision_bump}"
@@ -106,7 +123,9 @@ def _copy_steps(restore: Restore, host: Host) -> Iterator[Step]:
     changes_version = plan_version_switch(restore.cluster, host, restore.state.facts[host.name])
     unpack = UnpackSnapshot(restore.file, data, restore.cluster.release.version if changes_version else "")
     yield Step(host.name, "unpack", summary, unpack, why=why)
-    if note := plan_note(restore.state, host, list_data_dirs_to_store(restore)):
+    if raise_index := plan_raft_index(restore, host):
+        yield raise_index
+    if note := plan_note(restore.state, host, list_data_dirs_to_note(restore)):
         yield note
 
 
@@ -125,7 +144,8 @@ def run_hooks_before_stop(restore: Restore) -> Phase:
 
 def stop_and_hold_all_members(restore: Restore) -> Phase:
     """Stop all members in parallel. A hold keeps each from being started on its previous data, even by a reboot."""
-    may_kill = restore.request.choice.is_explicit  # otherwise, each database is compared with the restored data next
+    # Otherwise, each database is compared with the restored data next, and has to have the last writes for that.
+    may_kill = restore.request.choice.is_explicit or not restore.may_accept_writes
     steps = []
     for host in restore.start_order:
         facts, previous = restore.state.facts[host.name], restore.previous_state_files.get(host.name)

@@ -14,12 +14,13 @@ from typing import Literal
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.current_cluster import use_cluster
+from tasks.base.output.progress import report_phase
 from tasks.base.overrides import Override
 from tasks.base.run import task
 from tasks.data.cluster.data_dir_reader import DataDirCopy
 from tasks.data.cluster.fencing import members_outside_cluster_file
 from tasks.data.cluster.inspect import refresh_state
-from tasks.data.cluster.member_status import get_member_statuses, hosts_with_running_member
+from tasks.data.cluster.member_status import get_current_statuses, hosts_with_running_member
 from tasks.data.cluster.state import ClusterState
 from tasks.data.copies.restored_data import RestoredState, compare_named_source
 from tasks.data.kubernetes.api_server import find_api_servers
@@ -39,6 +40,7 @@ from tasks.machines.timelines.record import Timeline, TimelineSource, new_timeli
 from tasks.operations.restore.auth import check_auth_stays_enabled
 from tasks.operations.restore.checks import check_source_allowed
 from tasks.operations.restore.contents import REVOKED_TTL_BY_LEASE_OPTION, restored_quota_notes, snapshot_contents_notes
+from tasks.operations.restore.declared_users import plan_restored_users
 from tasks.operations.restore.encryption import check_api_servers_can_decrypt
 from tasks.operations.restore.fetch_source import fetch_source
 from tasks.operations.restore.hooks import select_hooks
@@ -51,6 +53,7 @@ from tasks.operations.restore.source import RestoreSource
 
 
 @task("fetch-snapshot")
+@report_phase("find and read the data to restore")
 def fetch_restore_source(state: ClusterState, request: RestoreRequest, scratch: Path) -> RestoreSource:
     """Find the data to restore, on the members or in the stores, and fetch it into the scratch directory.
 
@@ -67,6 +70,7 @@ def fetch_restore_source(state: ClusterState, request: RestoreRequest, scratch: 
 
 
 @task("fetch-snapshot")
+@report_phase("find and read the data to restore")
 def fetch_source_of(owner: Cluster, request: RestoreRequest, scratch: Path) -> RestoreSource:
     """Fetch the snapshot for a new cluster from the stores of its owner, which may be the same cluster.
 
@@ -82,6 +86,7 @@ def fetch_source_of(owner: Cluster, request: RestoreRequest, scratch: Path) -> R
 
 
 @task("prepare-restore")
+@report_phase("check the data, and prepare it for the hosts")
 def prepare_restore(state: ClusterState, source: RestoreSource, request: RestoreRequest, scratch: Path) -> Restore:
     """Check the data, write the file that all members get, and define the new timeline. No host is changed.
 
@@ -95,16 +100,18 @@ def prepare_restore(state: ClusterState, source: RestoreSource, request: Restore
     state = replace(state, cluster=replace(cluster, restore=select_hooks(cluster, request)))
     check_source_allowed(state, source, request)
     previous_auth = None if request.clone else find_previous_auth(state, source, scratch)
-    check_auth_stays_enabled(previous_auth, source, request.accept, request.choice.option)
+    if cluster.clients is None:  # otherwise, the restore enables authentication in any data
+        check_auth_stays_enabled(previous_auth, source, request.accept, request.choice.option)
 
     comparison = DataComparison() if request.clone else _compare_source(state, source, request, scratch)
     members = _select_members(state, request)
     names = [host.name for host in members.hosts if host.name not in state.lost_hosts]  # its user may have been deleted
-    file = prepare_snapshot_file(cluster, source, request.leases, scratch, names=names)
+    users = plan_restored_users(state, source)
+    file = prepare_snapshot_file(cluster, source, request.leases, scratch, names=names, users=users)
     if not request.creates_cluster and Override.OLD_ENCRYPTION_KEY not in request.accept:
         check_api_servers_can_decrypt(state, source, file.path)
 
-    statuses = get_member_statuses(cluster, state.facts, state.lost_hosts)
+    statuses = get_current_statuses(state)
     members_revision = max((status.revision for status in statuses.values()), default=0)
     bump = 0
     if version_features(cluster.release.version).bump_revision and not request.clone:
@@ -134,7 +141,7 @@ def prepare_restore(state: ClusterState, source: RestoreSource, request: Restore
         data,
         file.path,
         authority=load_ca_without_key(cluster),
-        source_notes=(*source.notes, *contents_notes, *restored_quota_notes(cluster, data)),
+        source_notes=(*source.notes, *contents_notes, *users.notes, *restored_quota_notes(cluster, data)),
         source_comparison=comparison,
         current_keys=_count_current_keys(state),
         planned_at=time.time(),
@@ -159,7 +166,8 @@ def refresh_restore(restore: Restore, facts: Mapping[str, HostFacts]) -> Restore
         Refused: Authentication was enabled since the plan was made, and the restore would turn it off.
     """
     state, request = refresh_state(restore.state, facts), restore.request
-    check_auth_stays_enabled(find_serving_auth(state), restore.data.source, request.accept, request.choice.option)
+    if restore.cluster.clients is None:
+        check_auth_stays_enabled(find_serving_auth(state), restore.data.source, request.accept, request.choice.option)
     return replace(restore, state=state, authority=load_ca_without_key(restore.cluster))
 
 

@@ -2,8 +2,8 @@
 
 No restore touches the previous data directories. So they are stored once clients can write again, with all that the
 members have accepted until they were stopped. A restore of the newest data reads only those whose hashes it could not
-compare before. The exception is a member whose open files were deleted or replaced: it has its data only until it is
-stopped, and is asked for a snapshot first.
+compare before; the data that it has restored is stored as it was read. The exception is a member whose open files were
+deleted or replaced: it has its data only until it is stopped, and is asked for a snapshot first.
 
 Each host gets a note about its directory before the commit, which stays until that is done. So if the restore is
 interrupted, check-cluster reports it, and bootstrap-cluster or the next restore does the rest.
@@ -115,6 +115,23 @@ def list_data_dirs_to_store(restore: Restore) -> list[PreviousDataDir]:
     return sorted(set(directories)) if state.cluster.snapshots.stores else []
 
 
+def find_kept_source_dir(restore: Restore) -> PreviousDataDir | None:
+    """Return the directory in use that still has the data to restore after the stop; None if there is none. Pure."""
+    source = restore.data.source
+    facts, state_file = restore.state.facts.get(source.host), restore.previous_state_files.get(source.host)
+    if facts is None or state_file is None or source.name != f"{source.host}:{facts.data_dir.path}":
+        return None
+    if isinstance(source.unstored, SavedSnapshot) and not facts.data_dir.is_open:
+        return None
+    return PreviousDataDir(source.host, state_file.data_dir)
+
+
+def list_data_dirs_to_note(restore: Restore) -> list[PreviousDataDir]:
+    """Return what another run has to store if this one is interrupted after its commit. Pure."""
+    source_dir = find_kept_source_dir(restore) if restore.cluster.snapshots.stores else None
+    return sorted({*list_data_dirs_to_store(restore), *filter(None, [source_dir])})
+
+
 def list_running_members_to_store(restore: Restore) -> list[ComparedCopy]:
     """Return the data of the running members that has to be stored, before or after the restore. Pure."""
     return [copy for copy in restore.comparison.compared if copy.is_running and _must_be_stored(restore, copy.name)]
@@ -151,7 +168,7 @@ def _describe_origin(restore: Restore, name: str, snapshot_id: str) -> RestoredO
         snapshot=source.name if is_in_own_stores else snapshot_id,
         time=None if source.is_file else source.taken_at,  # the date of a file may be that of a copy
         dropped_leases=list_revoked_leases(source.contents, restore.data.revoked_ttl),
-        auth_loss=find_auth_loss(restore.previous_auth, source),
+        auth_loss=find_auth_loss(restore.previous_auth, source, enables_auth=restore.cluster.clients is not None),
     )
 
 
@@ -216,7 +233,7 @@ def store_members_without_files(restore: Restore, context: RunContext) -> None:
 
 
 def store_source(restore: Restore, context: RunContext) -> None:
-    """Store the member's data that is restored, as it was read.
+    """Store the member's data that is restored, as it was read, and remove it from the note on its host.
 
     If that fails, only warn: the restore changes no existing directory, and gives the data to every host.
     """
@@ -234,7 +251,11 @@ def store_source(restore: Restore, context: RunContext) -> None:
                 reader = DataDirReader(cluster, state.facts, scratch, reason, kubernetes_versions=versions)
                 context.outcome.source_snapshot = reader.store_as_snapshot(source.unstored, kind, superseded_by=number)
     except (StoreError, InputError, PkiError) as error:
-        emit("warning", Message("the data is restored without being stored as a snapshot first: ", error.message))
+        emit("warning", Message("the data is restored without being stored as a snapshot: ", error.message))
+    source_dir, directories = find_kept_source_dir(restore), list_data_dirs_to_store(restore)
+    # Otherwise, the note is removed when the host's other directories are stored.
+    if source_dir and source.host not in {*context.outcome.lost_hosts, *(directory.host for directory in directories)}:
+        _remove_note(source.host, context)
 
 
 def plan_note(state: ClusterState, host: Host, directories: Collection[PreviousDataDir]) -> Step | None:
@@ -299,7 +320,12 @@ def _store_and_clear_notes(
             error.state = "the members serve the restored data; the previous data stays on the hosts"
             error.remedy = Message(error.remedy or "run it again", "; only if that data is not needed: ", waiver)
             raise
-    for host in map(context.lock.host, dict.fromkeys(directory.host for directory in reachable)):
-        step = _plan_note_write(host, (), "remove the note about its previous data")
-        write_note = build_steps_task("write-note", f"write note {host.name}", host, [step], context)
-        write_note()
+    for name in dict.fromkeys(directory.host for directory in reachable):
+        _remove_note(name, context)
+
+
+def _remove_note(name: str, context: RunContext) -> None:
+    host = context.lock.host(name)
+    step = _plan_note_write(host, (), "remove the note about its previous data")
+    write_note = build_steps_task("write-note", f"write note {host.name}", host, [step], context)
+    write_note()

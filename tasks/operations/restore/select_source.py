@@ -35,6 +35,7 @@ from tasks.machines.install.identity import find_cluster_uuid
 from tasks.machines.timelines.previous_copies import UnreadCopy
 from tasks.operations.restore.fetch_source import (
     add_store_contents,
+    describe_source_file,
     fetch_source,
     fetch_stored_source,
     find_fallback,
@@ -265,7 +266,7 @@ def _fetch_from_member(state: ClusterState, member: MemberStatus, scratch: Path)
     directory = scratch / f"member-{member.name}"
     directory.mkdir(mode=0o700, exist_ok=True)
     saved = save_snapshot(cluster.with_only_hosts([member.name]), directory / "snapshot.db")
-    source = read_source_file(cluster, saved.path)
+    source = read_source_file(cluster, saved.path, saved.digest)
     taken_at = saved.started_at.timestamp()
     if not member.has_leader:  # it may have received nothing for days, so its data is dated like a directory
         # etcd writes to its database for each snapshot, also for that of a plan; to its log, it does not.
@@ -284,11 +285,15 @@ def _fetch_from_member(state: ClusterState, member: MemberStatus, scratch: Path)
 
 
 def _describe_data_dir(state: ClusterState, read_dir: DataDirCopy) -> RestoreSource:
-    """Verify the database of a data directory that was copied to this machine."""
+    """Describe a data directory that was copied to this machine; verify its database unless the replay has."""
     note = f"{read_dir.data.where}: read from a copy of the data directory"
     if not read_dir.has_whole_log:
         note += ", without its write-ahead log, or without the end of it"
-    source = read_source_file(state.cluster, read_dir.database)
+    if read_dir.digest:
+        contents = read_dir.contents
+        source = describe_source_file(read_dir.database, read_dir.digest, contents, contents.last_record)
+    else:
+        source = read_source_file(state.cluster, read_dir.database)
     return replace(
         source,
         name=read_dir.data.where,

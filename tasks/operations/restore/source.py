@@ -87,6 +87,13 @@ class RestoreSource:
     others: OtherCopies = field(default_factory=OtherCopies)
 
     @property
+    def host(self) -> str:
+        """Name of the host whose member or directory it was read from; empty if it is from elsewhere."""
+        if isinstance(self.unstored, DataDirCopy):
+            return self.unstored.data.host
+        return self.name.partition(":")[0] if self.unstored else ""
+
+    @property
     def is_file(self) -> bool:
         """Whether it is a file that the operator has named, and not from a store or a member."""
         return self.name.startswith("file:")

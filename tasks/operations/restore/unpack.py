@@ -17,8 +17,9 @@ from tasks.machines.install.data_dirs import base_data_dir_script, write_record_
 from tasks.machines.plans.model import RunContext, fingerprint
 from tasks.machines.ssh.scripts import load_script, shell_assignments
 from tasks.machines.ssh.shell import Shell
-from tasks.machines.ssh.transfer import push_file
+from tasks.machines.ssh.transfer import SimilarData, push_file
 from tasks.operations.restore.model import RestoredData
+from tasks.operations.restore.nearby_data import NearbyData
 
 MIN_UNPACK_BYTES_PER_SECOND = 4 << 20  # bytes per second; if etcdutl is slower than this, it times out
 #: What etcdutl says about a file with other content, or another size (etcdutl/snapshot/v3_snapshot.go).
@@ -27,10 +28,15 @@ _CHECKSUM_FAILURE = re.compile("expected sha256|snapshot missing hash")
 
 @dataclass(frozen=True)
 class PushSnapshot:
-    """Copy the verified file to the host."""
+    """Copy the verified file to the host.
+
+    Args:
+        nearby: Where the host finds most of it; None if all of it is sent.
+    """
 
     local: Path
     data: RestoredData
+    nearby: NearbyData | None = None
 
     def fingerprint(self) -> str:
         """See :class:`tasks.machines.plans.model.Action`."""
@@ -47,13 +53,18 @@ class PushSnapshot:
         shell.run(base_data_dir_script(host, user), what=what)
         values = shell_assignments(base=host.paths.data_dir, needed=str(self.data.required_disk_bytes), file=file)
         owner_shell.run(values + _CHECK_FREE_SPACE_SCRIPT, what=what)
-        _push_snapshot(owner_shell, self.local, self.data, verify=not self.data.has_checksum)
+        similar = None
+        if self.nearby and self.nearby.saves_time(host, self.data.bytes):
+            similar = SimilarData(self.nearby.print_script(host), host.paths.data_dir)
+        _push_snapshot(owner_shell, self.local, self.data, verify=not self.data.has_checksum, similar=similar)
 
 
-def _push_snapshot(shell: Shell, local: Path, data: RestoredData, *, verify: bool) -> None:
+def _push_snapshot(
+    shell: Shell, local: Path, data: RestoredData, *, verify: bool, similar: SimilarData | None = None
+) -> None:
     host = shell.host
     file = pushed_snapshot_path(host, data)
-    push_file(shell, local, file, sha256=data.sha256, pack=host.connection == "ssh", verify=verify)
+    push_file(shell, local, file, sha256=data.sha256, pack=host.connection == "ssh", verify=verify, similar=similar)
 
 
 def pushed_snapshot_path(host: Host, data: RestoredData) -> str:

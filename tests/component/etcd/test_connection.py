@@ -24,8 +24,9 @@ from tasks.machines.etcd.errors import DatabaseFull, HistoryCompacted, LoginFail
 from tasks.machines.etcd.members import AuthStatus, parse_alarms
 from tasks.machines.hosts.kinds.own_setup import ETCDCTL_CERT_NAME
 from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
-from tasks.machines.ssh.shell import close_all_connections
+from tasks.machines.ssh.shell import Shell, close_all_connections
 from tasks.machines.ssh.tunnel import open_ssh_tunnel
+from tasks.operations.restore.nearby_data import RunningMember
 from tests.lab.system import wait_until
 from tests.support.etcd.members import Member, prepare_members
 from tests.support.snapshots.etcd_tools import snapshot_revision
@@ -132,6 +133,14 @@ def test_old_revisions_can_be_hashed_and_counted_until_they_are_compacted(
         connection.hash_kv(unread_revision)
     with pytest.raises(HistoryCompacted):
         connection.count_keys(unread_revision)
+
+
+def test_a_host_prints_a_snapshot_of_another_member(members: list[Member], tmp_path: Path) -> None:
+    revision, host = write_keys(members[0], b"/nearby"), members[1].host
+    content = Shell(host).run(RunningMember(members[0].host).print_script(host)).stdout
+    assert hashlib.sha256(content[:-32]).digest() == content[-32:]
+    assert snapshot_revision(content, members[0].cluster.release.version, tmp_path / "snapshot.db") == revision
+    assert list(Path(host.paths.record_dir).glob("capture-*")) == []
 
 
 def test_a_snapshot_is_complete_and_leaves_nothing_on_the_host(

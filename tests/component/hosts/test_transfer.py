@@ -16,7 +16,7 @@ from tasks.errors import CommandFailed, HostError, HostUnreachable, InputError, 
 from tasks.machines.ssh import link_speed, pool, transfer
 from tasks.machines.ssh.compression import TransferCodec, compress_for_transfer
 from tasks.machines.ssh.shell import Shell, open_shell
-from tasks.machines.ssh.transfer import pull_file, push_file
+from tasks.machines.ssh.transfer import SimilarData, pull_file, push_file
 from tests.support.cli.cluster_cli import ROOT
 from tests.support.cli.transfers import record_transfers
 from tests.support.ssh.sshd import Sshd, local_host
@@ -58,8 +58,8 @@ def sent_sizes(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     sizes: list[int] = []
     send = transfer._Upload._send_range
 
-    def record_call(upload: transfer._Upload, offset: int) -> int:
-        end = send(upload, offset)
+    def record_call(upload: transfer._Upload, offset: int, limit: int) -> int:
+        end = send(upload, offset, limit)
         sizes.append(end - offset)
         return end
 
@@ -99,6 +99,31 @@ def test_a_file_is_pushed_privately_and_pulled_unchanged(
     pieces = list(pull_file(shell, str(target)))
     assert b"".join(pieces) == content
     assert max(map(len, pieces)) <= MIB
+
+
+BLOCK = 256 << 10
+
+
+@pytest.mark.parametrize(
+    ("print_script", "expected_sizes"),
+    [
+        pytest.param("cat {source}", [], id="the same"),
+        pytest.param("cat {source} {source}", [], id="longer"),
+        pytest.param("printf 12345678; tail -c +9 {source}", [BLOCK], id="another start"),
+        pytest.param(f"head -c {2 * MIB + 1} {{source}}; exit 1", [MIB, 77], id="ends early"),
+        pytest.param("cat {source}.missing", [MIB, MIB, MIB, 77], id="missing"),
+    ],
+)
+def test_a_host_with_similar_data_gets_only_the_blocks_that_differ(
+    shell: Shell, source: Path, tmp_path: Path, sent_sizes: list[int], print_script: str, expected_sizes: list[int]
+) -> None:
+    target, content = tmp_path / "new dir" / "target", source.read_bytes()
+    similar = SimilarData(f"{print_script.format(source=source)}\n", str(tmp_path))
+    push_file(shell, source, str(target), sha256=hashlib.sha256(content).hexdigest(), similar=similar)
+    assert sent_sizes == expected_sizes
+    assert target.read_bytes() == content
+    assert target.stat().st_mode & 0o7777 == 0o600
+    assert list_names(target.parent) == ["target"]
 
 
 def compressible_data(size: int) -> bytes:

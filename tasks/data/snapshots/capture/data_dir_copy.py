@@ -19,6 +19,7 @@ from pydantic import Field
 from tasks.base.config.cluster import Cluster, Host
 from tasks.base.messages import NO_CLUSTER, Command, Message
 from tasks.base.next_steps import run_step
+from tasks.base.output.progress import ProgressMeter
 from tasks.base.polling import poll_for
 from tasks.base.untrusted_input import UInt64, build_validated, translate_parse_errors
 from tasks.data.snapshots.capture.importing import read_file_pieces
@@ -203,8 +204,11 @@ def _copy_file(listing: DataDirListing, path: str, target: Path, shell: Shell | 
     if shell is None:
         shutil.copyfile(source, target_path)
     else:
-        with target_path.open("wb") as output:
-            output.writelines(pull_file(shell, source, verify=verify))
+        size = next(file.bytes for file in listing.files if file.path == path)
+        with target_path.open("wb") as output, ProgressMeter(f"copying {path}", host=listing.host) as meter:
+            for piece in pull_file(shell, source, verify=verify, pack=True):
+                output.write(piece)
+                meter.update(output.tell(), size)
     return target_path
 
 

@@ -15,10 +15,10 @@ from typing import Literal
 
 from tasks.base.config.cluster import Cluster, Host
 from tasks.base.messages import Command, Message, Wording
-from tasks.base.output.progress import emit
+from tasks.base.output.progress import ProgressMeter, emit
 from tasks.base.output.units import format_size
 from tasks.data.snapshots.capture.pipeline import incomplete_snapshot_error
-from tasks.data.snapshots.database.contents import SnapshotHasher
+from tasks.data.snapshots.database.contents import DatabaseDigest, SnapshotHasher
 from tasks.data.snapshots.format.manifest import CORRUPT_ALARM_NOTE, ManifestMember
 from tasks.errors import AccessDenied, EtcdFlowsError, SnapshotError
 from tasks.machines.etcd.connect import MemberAddress, connect_member, find_host_behind_slow_link
@@ -84,7 +84,9 @@ class SnapshotCapture:
         Raises:
             SnapshotError: The member has failed, or the data was damaged on its way.
         """
-        hasher = SnapshotHasher()
+        return self._read_into(SnapshotHasher())
+
+    def _read_into(self, hasher: SnapshotHasher) -> Iterator[bytes]:
         for piece in self.pieces:
             hasher.feed(piece)
             yield piece
@@ -92,18 +94,22 @@ class SnapshotCapture:
         if not digest.trailer_matches:
             raise incomplete_snapshot_error(digest)
 
-    def save(self, path: Path) -> None:
-        """Write it to a file in a private directory.
+    def save(self, path: Path) -> DatabaseDigest:
+        """Write it to a file in a private directory, and return the digest of that.
 
         Raises:
             SnapshotError: See :meth:`read_verified`; or the file could not be written.
         """
+        hasher = SnapshotHasher()
         try:
-            with path.open("wb") as file:
-                file.writelines(self.read_verified())
+            with path.open("wb") as file, ProgressMeter("reading the snapshot") as meter:
+                for piece in self._read_into(hasher):
+                    file.write(piece)
+                    meter.update(file.tell(), self.expected_bytes)
         except OSError as error:
             remedy = f"free up disk space in {path.parent.parent}"
             raise SnapshotError(f"could not write {path}: {error.strerror}", remedy=remedy) from error
+        return hasher.finish()
 
 
 def build_source_facts(

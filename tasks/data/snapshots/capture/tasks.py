@@ -22,6 +22,7 @@ from tasks.data.snapshots.capture.upload import (
     capture_to_stores,
     store_snapshot,
 )
+from tasks.data.snapshots.database.contents import DatabaseDigest
 from tasks.data.snapshots.format.manifest import Manifest, SnapshotKind, new_snapshot_id
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
@@ -82,6 +83,7 @@ class SavedSnapshot:
     path: Path
     facts: SnapshotSourceFacts
     started_at: datetime
+    digest: DatabaseDigest
 
     def store(self, request: BackupRequest, target: UploadTarget) -> str:
         """Write it to the stores; returns its id.
@@ -103,7 +105,7 @@ def save_snapshot(cluster: Cluster, path: Path) -> SavedSnapshot:
     address, started_at = find_reachable_members(cluster).best_address, datetime.now(UTC)
     try:
         with open_snapshot_capture(cluster, address) as capture:
-            capture.save(path)
-            return SavedSnapshot(path, capture.facts(), started_at)
+            digest = capture.save(path)
+            return SavedSnapshot(path, capture.facts(), started_at, digest)
     except HostError as error:  # as from take_snapshot
         raise SnapshotError.from_cause(error, state="the member was only read") from error

@@ -53,6 +53,8 @@ def replay_log(replay: Replay, database: Path | None, target: Path, tools: Local
     """
     if database:
         verify_database_pages(database, tools)
+    if database == target and not replay.indexes:
+        return
     try:
         with local_scratch_directory(target.parent) as scratch, report_if_slow("replaying the write-ahead log"):
             copy = scratch / "data" / MEMBER_DB_PATH

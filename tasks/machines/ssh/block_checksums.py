@@ -1,0 +1,54 @@
+"""Finds the parts in which a host's copy of a file differs from ours, by the SHA-256 of each block."""
+
+from __future__ import annotations
+
+import hashlib
+import threading
+from collections.abc import Iterator, Sequence
+from functools import lru_cache
+from itertools import groupby
+from pathlib import Path
+
+#: The host starts processes for each block, and a block is sent as a whole if one byte differs.
+_BLOCK_COUNT = 32
+_MIN_BLOCK_BYTES = 256 << 10
+_READ_BYTES = 1 << 20
+
+_hashing_lock = threading.Lock()
+
+
+def choose_block_bytes(size: int) -> int:
+    """Return the size of the blocks of a file with this many bytes."""
+    return max(_MIN_BLOCK_BYTES, -(-size // _BLOCK_COUNT))
+
+
+def compute_block_checksums(path: Path, sha256: str) -> tuple[str, ...]:
+    """Return the SHA-256 of each block of a file, in hex. It is read only once, however many hosts get it.
+
+    Args:
+        sha256: That of the whole file; it identifies the content.
+    """
+    with _hashing_lock:
+        return _hash_blocks(path, sha256)
+
+
+@lru_cache(maxsize=1)
+def _hash_blocks(path: Path, _sha256: str) -> tuple[str, ...]:
+    size, checksums = path.stat().st_size, list[str]()
+    block_bytes = choose_block_bytes(size)
+    with path.open("rb") as file:
+        for _ in range(0, size, block_bytes):
+            digest = hashlib.sha256()
+            for offset in range(0, block_bytes, _READ_BYTES):
+                digest.update(file.read(min(_READ_BYTES, block_bytes - offset)))
+            checksums.append(digest.hexdigest())
+    return tuple(checksums)
+
+
+def find_differing_ranges(size: int, checksums: Sequence[str], host_checksums: Sequence[str]) -> Iterator[range]:
+    """Yield the offsets of each run of blocks that the host lacks, or has with other content. Pure."""
+    block_bytes, equal_blocks = choose_block_bytes(size), set(enumerate(checksums)) & set(enumerate(host_checksums))
+    for is_equal, blocks in groupby(enumerate(checksums), key=equal_blocks.__contains__):
+        if not is_equal:
+            numbers = [number for number, _ in blocks]
+            yield range(numbers[0] * block_bytes, min(size, (numbers[-1] + 1) * block_bytes))

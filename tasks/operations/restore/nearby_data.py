@@ -1,0 +1,78 @@
+"""Where a host finds most of the data to restore, without the worker.
+
+If a member's data is restored, the file for the hosts differs from that member's database in a few pages. So its own
+host starts from its disk, the others may start from a snapshot that they request from it, and the worker sends only the
+blocks that differ. That merely saves time: whatever a host fails to get in this way, it gets from the worker.
+"""
+
+from __future__ import annotations
+
+import shlex
+from dataclasses import dataclass, replace
+
+from tasks.base.config.cluster import Host
+from tasks.data.cluster.data_dir_reader import DataDirCopy
+from tasks.data.cluster.state import ClusterState
+from tasks.data.snapshots.verify.temporary_member import MEMBER_DB_PATH
+from tasks.machines.etcd.etcdctl import print_snapshot_script
+from tasks.machines.etcd.members import with_running_settings
+from tasks.machines.ssh.link_speed import is_worth_compressing
+from tasks.operations.restore.model import RestoredData
+
+
+@dataclass(frozen=True)
+class OwnDatabase:
+    """A database on the host's own disk."""
+
+    path: str
+
+    @property
+    def origin(self) -> str:
+        """Where the data comes from, for the plan."""
+        return "from its own disk"
+
+    def saves_time(self, host: Host, size: int) -> bool:
+        """Always: no data crosses a network."""
+        return True
+
+    def print_script(self, host: Host) -> str:
+        """Return a script that prints it on a host."""
+        return f"read_file {shlex.quote(self.path)}\n"
+
+
+@dataclass(frozen=True)
+class RunningMember:
+    """A member on another host that answers clients, even if it has no quorum."""
+
+    member: Host
+
+    @property
+    def origin(self) -> str:
+        """Where the data comes from, for the plan."""
+        return f"directly from {self.member.name} if the link to this machine is slow"
+
+    def saves_time(self, host: Host, size: int) -> bool:
+        """Whether the host's link to the worker is slow: etcd's stream takes more CPU time than a compressed upload."""
+        return is_worth_compressing(host, size)
+
+    def print_script(self, host: Host) -> str:
+        """Return a script that prints a snapshot of it on a host, with the credentials of that host."""
+        member = self.member
+        return print_snapshot_script(replace(host, address=member.address, client_port=member.client_port))
+
+
+NearbyData = OwnDatabase | RunningMember
+
+
+def find_nearby_data(state: ClusterState, data: RestoredData, host: Host) -> NearbyData | None:
+    """Return where a host finds nearly the file that it is to get; None if only the worker has it. Pure."""
+    copy, name = data.source.unstored, data.source.host
+    if name not in state.facts or data.compacted:
+        return None
+    if isinstance(copy, DataDirCopy):
+        has_database = name == host.name and copy.data.database_path
+        return OwnDatabase(f"{copy.data.directory}/{copy.data.database_path}") if has_database else None
+    facts = state.facts[name]
+    if name == host.name and facts.data_dir.is_open:
+        return OwnDatabase(f"{facts.data_dir.path}/{MEMBER_DB_PATH}")
+    return RunningMember(with_running_settings(state.cluster.host(name), facts))
