@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import shutil
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
+import yaml
 
 from deployments.cli.commands import demo
 from tasks.base.config.etcd import admin_common_names
@@ -108,13 +110,28 @@ def test_declared_clients_get_their_access_and_keep_it_in_a_restore(
         assert find_access(members, "app", "/app/a", "app") == "rw"
 
 
-@pytest.mark.parametrize(
-    "version",
-    [
-        pytest.param(version, marks=() if version == DEFAULT_ETCD_VERSION else pytest.mark.extended)
-        for version in NEWEST_ETCD_VERSIONS.values()
-    ],
-)
+@pytest.mark.extended  # the same requests as above, with the oldest etcd
+def test_the_users_of_a_host_come_and_go_with_its_member(etcd_release_dir: Path) -> None:
+    version = min(NEWEST_ETCD_VERSIONS.values())
+    with run_loopback_cluster(etcd_release_dir, version, {"APP_PASSWORD": "pw"}, CLIENTS) as members:
+        text, users = members.file.read_text(), members.etcdctl(NAMES[0], "user list").split()
+        members.run("remove-member", NAMES[2], *CONFIRM)
+        content = yaml.safe_load(text)
+        members.file.write_text(yaml.safe_dump(content | {"hosts": content["hosts"][:2]}))
+        (error,) = members.run("bootstrap-cluster", code=3)["errors"]
+        assert error["message"].endswith(f"would remove the user {NAMES[2]}-kube-apiserver-etcd-client")
+        members.run("bootstrap-cluster", *CONFIRM)
+        assert NAMES[2] not in members.etcdctl(NAMES[0], "user list")
+
+        members.file.write_text(text)
+        members.run("add-member", NAMES[2], *CONFIRM)
+        assert members.etcdctl(NAMES[2], "user list").split() == users
+        phases = members.run("bootstrap-cluster", "--plan")["plan"]["phases"]
+        assert not [phase for phase in phases if "users" in phase["name"]]
+
+
+@pytest.mark.extended  # test_raft_index.py has the mechanism
+@pytest.mark.parametrize("version", NEWEST_ETCD_VERSIONS.values())
 def test_a_client_with_a_token_logs_in_again_after_each_restore(
     version: str, etcd_release_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -132,20 +149,26 @@ def test_a_client_with_a_token_logs_in_again_after_each_restore(
         members.run("add-member", NAMES[2], *CONFIRM)
         members.run("snapshot-backup")
 
-        for source in (("--snapshot", "latest"), ()):
+        for source, has_crashed in ((("--snapshot", "latest"), False), ((), True)):
             with connect(members, "app", "app") as earlier_client:
                 for _ in range(300):
                     earlier_client.grant_lease(1)
             with connect(members, "app", "app") as client:
                 client.write_if([ConditionalWrite(b"kept", 0, b"x")])
-                for name in () if source else NAMES:
-                    demo.kill_processes_under(members.root / name)
-                for name in () if source else NAMES[1:]:
-                    for member_dir in Path(members.cluster.host(name).paths.data_dir).glob("**/member"):
-                        shutil.rmtree(member_dir)
+                if has_crashed:
+                    crash_and_lose_two_members(members)
+                    members.run("bootstrap-cluster", code=3)  # starts the last member, and advises the restore
                 members.run("disaster-restore", *source, *CONFIRM)
-                wait_until("the client is logged in again", lambda client=client: can_read(client), 20)
-                assert (client.get(b"kept") is None) == bool(source)
+                wait_until("the client is logged in again", partial(can_read, client), 20)
+                assert (client.get(b"kept") is not None) == has_crashed
+
+
+def crash_and_lose_two_members(members: LoopbackCluster) -> None:
+    for name in NAMES:
+        demo.kill_processes_under(members.root / name)
+    for name in NAMES[1:]:
+        for member_dir in Path(members.cluster.host(name).paths.data_dir).glob("**/member"):
+            shutil.rmtree(member_dir)
 
 
 def can_read(client: EtcdClient) -> bool:
@@ -156,6 +179,7 @@ def can_read(client: EtcdClient) -> bool:
     return True
 
 
+@pytest.mark.extended  # tests/unit/checks/test_application_certificates.py has the rules
 def test_an_expiring_certificate_is_named_on_every_machine_until_it_is_renewed_or_dismissed(
     etcd_release_dir: Path,
 ) -> None:
