@@ -37,7 +37,7 @@ def test_only_a_change_that_narrows_access_needs_a_confirmation(before: str, aft
 def test_a_user_that_was_made_by_hand_stays_when_its_client_leaves_the_file() -> None:
     by_hand = AuthSetup(users={"a": frozenset(), "b": frozenset({"mine"})}, roles={"mine": frozenset()})
     changes = diff("", diff("a: {prefixes: [/a/]}", by_hand).target)
-    assert (changes.foreign_users, changes.target.users["b"]) == (["a", "b"], {"mine"})
+    assert (changes.foreign_users, changes.target.users["b"]) == (["a", "b"], by_hand.users["b"])
 
 
 def test_authentication_is_enabled_last() -> None:
