@@ -25,7 +25,7 @@ PIP := PYTHONWARNINGS=ignore $(BIN)/python -m pip install -q --disable-pip-versi
 PYTEST := $(BIN)/python -m pytest
 # Files in the order in which they are named, the long ones first: at the end many short ones keep all workers busy.
 PARALLEL = -n $(WORKERS) --dist loadfile --no-loadscope-reorder
-SHELL_SCRIPTS = $(shell find flows tasks deployments tests tools -name '*.sh') $(wildcard .ci/*) docs/units/etcd-flows
+SHELL_SCRIPTS = $(shell find flows tasks deployments tests tools -name '*.sh') $(wildcard .ci/*)
 TEST_PACKAGES := openssh-server strace csh tcsh fish zsh age zstd postgresql nginx-light curl jq
 S3_PACKAGES := debian-archive-keyring
 LAB_PACKAGES := systemd-container debootstrap openssh-client iproute2 e2fsprogs ca-certificates

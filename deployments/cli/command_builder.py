@@ -14,6 +14,7 @@ import click
 from click.shell_completion import CompletionItem
 
 from deployments.cli.suggestions import suggest_option
+from deployments.service.switch import switch_to_service
 from flows.declarations import FLOWS
 from flows.declarations.options import FlowOption, FlowOptions
 from tasks.base.config.paths import is_url
@@ -57,6 +58,7 @@ class CommandWithExamples(click.Command):
         """Run the command's function, and exit with the code that it returns; 0 for None."""
         with print_failures(as_json=ctx.params.get("as_json", False)):
             self._refuse_urls_as_paths(ctx)
+            switch_to_service(ctx)
             sys.exit(super().invoke(ctx))
 
     def _refuse_urls_as_paths(self, ctx: click.Context) -> None:

@@ -56,6 +56,11 @@ def restores() -> None:
     """List earlier restores."""
 
 
+@click.group(cls=SectionedGroup)
+def service() -> None:
+    """Install or remove the service that runs the schedules and the UI."""
+
+
 @click.command(cls=CommandWithExamples)
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 def completion(shell: str) -> None:
@@ -99,6 +104,9 @@ snapshots.add_section(
     LazyCommand("snapshots bundle"),
     LazyCommand("snapshots key"),
 )
+service.add_section(
+    "Commands", LazyCommand("service install", module="service"), LazyCommand("service uninstall", module="service")
+)
 restores.add_section("Commands", LazyCommand("restores list", module="restores"))
 
 main.add_section(
@@ -126,7 +134,7 @@ main.add_section(
 )
 main.add_section("Back up", *build_flow_commands("Back up"), snapshots)
 main.add_section("Restore", *build_flow_commands("Restore"), LazyCommand("history"), LazyCommand("salvage"), restores)
-main.add_section("UI and API", LazyCommand("serve"), LazyCommand("deploy"), LazyCommand("trigger"))
+main.add_section("UI and API", service, LazyCommand("serve"), LazyCommand("deploy"), LazyCommand("trigger"))
 main.add_section("Other", LazyCommand("demo"), LazyCommand("schema"), completion, version)
 
 

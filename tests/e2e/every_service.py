@@ -110,13 +110,14 @@ def assert_roles_are_enforced(host: LabHost) -> None:
 
 
 def set_up_worker(worker: OperatorHost, server: OperatorHost, member: LabHost) -> None:
-    """Make a machine one of the workers."""
-    worker.run_documented_commands("serve")
+    """Make a machine one of the workers. The first one builds the cluster."""
+    worker.host.exec("mkdir -p /etc/etcd-flows")
     worker.write_cluster_file(member, "* * * * *")
     worker.host.exec("cat >>/etc/hosts", stdin=f"{server.host.address} {NAME}\n")
     worker.host.write("/etc/etcd-flows/prefect-ca.crt", server.host.read("/root/ca.crt"))
     worker.host.write("/etc/etcd-flows/worker.env", WORKER_SETTINGS, 0o600)
-    worker.run_documented_commands("worker")
+    worker.run("set -a; . /etc/etcd-flows/worker.env; etcd-flows bootstrap-cluster prod-a")
+    worker.run_documented_commands("install")
     assert f"https://{NAME}:4443/api (from PREFECT_API_URL) responds" in " ".join(worker.run_cli("doctor").split())
 
 
@@ -147,9 +148,7 @@ def test_server_and_workers_as_services_survive_power_cuts(lab: Lab, etcd_releas
     set_up_worker(worker, server, member.host)
     for machine in (server, worker):
         machine.host.sync_disks()  # the installation, but nothing that a flow writes
-    worker.run_cli("deploy")
-    worker.run_cli("trigger", "bootstrap-cluster", "prod-a")
-    wait_until("a backup by schedule", lambda: bool(worker.snapshot_ids()), 240, max_interval=2)
+    wait_until("a backup by schedule", lambda: len(worker.snapshot_ids()) > 1, 240, max_interval=2)
     for unit, machine in (("prefect-server", server), ("etcd-flows-worker", worker)):
         print(unit, "is exposed", machine.exposure(unit))
         assert machine.exposure(unit) < 2.0
@@ -232,17 +231,15 @@ def test_prefect_is_upgraded_and_rolled_back(
         server.run_documented_commands(mark, checkout=checkout)
         wait_for_server(server.host)
         for machine in workers:
-            machine.run_documented_commands("upgrade worker", checkout=checkout)
+            machine.run_documented_commands("upgrade", checkout=checkout)
 
     for machine in workers:
         set_up_worker(machine, server, member.host)
-    first.run_cli("deploy")
-    first.run_cli("trigger", "bootstrap-cluster", "prod-a")
     oldest = wait_for_backup(OLDER)
 
     for machine in (server, *workers):
         machine.check_out(next(tmp_path.glob("*.whl")), new)
-        machine.run_documented_commands("new version", checkout=new)
+    server.run_documented_commands("new version", checkout=new)
     switch("upgrade server", new)
     assert oldest < wait_for_backup(version("prefect"))
     first.run_cli("rotate-ca", "prod-a", "--stage", "trust", "--confirm", "prod-a")

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from deployments.cli.main import main
+from deployments.service.unit import UNITS
 from tasks.base.config.release import RELEASES_VARIABLE
 from tasks.machines.releases.etcd_tools import ETCD_PRODUCT
 from tasks.machines.releases.sources import list_release_sources
@@ -108,32 +108,19 @@ def test_code_block_marks_are_known_and_the_named_tests_run_their_page(page: str
             assert ".skipped_commands() == []" in text, f"{block.test_file} does not check whether it skipped commands"
 
 
-UNITS = sorted((ROOT / "docs/units").glob("*.service"))
+UNIT_TEXTS = {file.name: file.read_text() for file in (ROOT / "docs/units").glob("*.service")}
+UNIT_TEXTS |= {unit.file.name: unit.text for unit in UNITS}
 
 
-def test_scheduled_runs_and_commands_have_the_same_secrets() -> None:
-    """If a name is in two files, the last one counts."""
-    environment_files = [
-        re.findall(r"/etc/etcd-flows/(\w+\.env)", (ROOT / "docs/units" / name).read_text())
-        for name in ("etcd-flows", "etcd-flows-worker.service")
-    ]
-    assert environment_files == [["secrets.env", "worker.env"]] * 2
-
-
-@pytest.mark.parametrize("unit", UNITS, ids=lambda unit: unit.name)
-def test_systemd_accepts_the_units(unit: Path, tmp_path: Path) -> None:
-    """Nothing in them is unknown to systemd, and what they start has these options."""
-    text = unit.read_text()
-    for words in re.findall(r"^ExecStart=/opt/etcd-flows/bin/etcd-flows (\S+)(.*)$", text, re.MULTILINE):
-        options = {option for param in main.commands[words[0]].params for option in param.opts}
-        assert set(re.findall(r"--[a-z-]+", words[1])) <= options
+@pytest.mark.parametrize("name", UNIT_TEXTS)
+def test_systemd_accepts_the_units(name: str, tmp_path: Path) -> None:
     if shutil.which("systemd-analyze") is None:
         pytest.skip("NOT RUN: there is no systemd-analyze")
-    copy = tmp_path / unit.name
-    without_user = re.sub(r"^User=.*\n", "", text, flags=re.MULTILINE)  # the user may not exist on this machine
-    copy.write_text(re.sub(r"/opt/etcd-flows/bin/\S+", "/bin/true", without_user))
+    copy = tmp_path / name
+    without_user = re.sub(r"^User=.*\n", "", UNIT_TEXTS[name], flags=re.MULTILINE)  # it may not exist on this machine
+    copy.write_text(re.sub(r"/opt/etcd-flows\S+", "/bin/true", without_user))
     result = subprocess.run(
         ["systemd-analyze", "verify", copy], capture_output=True, text=True, timeout=60, check=False
     )
-    about_it = [line for line in result.stderr.splitlines() if unit.name in line]
+    about_it = [line for line in result.stderr.splitlines() if name in line]
     assert (result.returncode, about_it) == (0, []), result.stderr

@@ -21,6 +21,7 @@ from tasks.base.config.cluster import Cluster, Host
 from tasks.base.config.commands import check_cluster_supports
 from tasks.base.config.etcd import MAX_COMMON_NAME_LENGTH
 from tasks.base.config.load import load_cluster
+from tasks.base.local.invoking_user import as_invoking_user
 from tasks.base.messages import Command, Message
 from tasks.base.output.blocks import Block, CommandLine, Headline, Text, Verbatim
 from tasks.base.output.report import RenderOnly, Report
@@ -176,7 +177,8 @@ def run_client_certificate(
     if dismiss:
         return print_report(_dismiss_certificate(cluster, name), as_json=as_json)
     ca, cert, key = _issue_certificate(cluster, name, target, days, directory.resolve(), datetime.now(UTC))
-    end = parse_pem_certificates(cert.read_bytes())[0].not_valid_after_utc
+    with as_invoking_user():
+        end = parse_pem_certificates(cert.read_bytes())[0].not_valid_after_utc
     report = ClientCertificateReport(
         certificate=cert,
         key=key,

@@ -32,6 +32,7 @@ from tasks.base.config.clients import PROMETHEUS_COMMON_NAME
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.load import load_cluster
 from tasks.base.config.ownership import describe_foreign_control
+from tasks.base.local.invoking_user import as_invoking_user, get_invoking_directory
 from tasks.base.local.output_files import (
     OutputFile,
     check_output_files,
@@ -144,15 +145,16 @@ def run_monitoring(
     """
     cluster = work_on_cluster(load_cluster(cluster_name).cluster)
     request = MonitoringExportRequest(target, directory, prometheus_url, release)
-    directory = request.directory or Path(f"etcd-{cluster.name}")
+    directory = request.directory or get_invoking_directory() / f"etcd-{cluster.name}"
     check_certificate_can_be_exported(cluster)
     client_files = _load_client_files(cluster)
     files = _render_files(cluster, request, str(directory.resolve()), client_files)
-    with suppress(OSError):  # first, so that no other user can create it after the check; writing reports an error
-        directory.mkdir(exist_ok=True)
-    if not request.directory and (problem := describe_foreign_control(directory)):
-        raise InputError(f"{directory} is not used, since {problem}", remedy="name a directory for the files")
-    changed = write_changed_files(directory, files, _list_own_tls_files(cluster, directory, client_files))
+    with as_invoking_user():
+        with suppress(OSError):  # first, so that no other user can create it after the check; writing reports an error
+            directory.mkdir(exist_ok=True)
+        if not request.directory and (problem := describe_foreign_control(directory)):
+            raise InputError(f"{directory} is not used, since {problem}", remedy="name a directory for the files")
+        changed = write_changed_files(directory, files, _list_own_tls_files(cluster, directory, client_files))
     if client_files and not cluster.client_certificate:
         _record_exported_certificate(cluster, client_files)
     instructions = [

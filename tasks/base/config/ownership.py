@@ -23,7 +23,8 @@ def is_trusted_user(uid: int) -> bool:
     """Whether a user is root, this user, the one who ran sudo, or the owner of this code."""
     if os.geteuid() == 0 and os.environ.get("SUDO_UID") == str(uid):
         return True
-    return uid in (0, os.geteuid(), Path(__file__).stat().st_uid)
+    # A command that runs as the service has the one who ran sudo as its saved user.
+    return uid in (0, os.geteuid(), os.getresuid()[2], Path(__file__).stat().st_uid)
 
 
 def describe_foreign_control(path: Path) -> str:

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import httpx
 
+from deployments.service.unit import WORKER_UNIT
 from tests.lab.system import wait_until
 from tests.support.ci.wheel import ROOT
 from tests.support.ports import free_ports
@@ -24,8 +25,8 @@ from tests.support.processes import process_tree
 
 
 def _settings(unit: str) -> dict[str, str]:
-    """Return a unit's environment variables, except those that name directories."""
-    return dict(re.findall(r"^Environment=(\w+)=([^/\n]*)$", (ROOT / "docs/units" / unit).read_text(), re.MULTILINE))
+    """Return the environment variables in the text of a unit, except those that name directories."""
+    return dict(re.findall(r"^Environment=(\w+)=([^/\n]*)$", unit, re.MULTILINE))
 
 
 @dataclass
@@ -85,7 +86,8 @@ class Fleet:
                 return httpx.get(f"{self.environ['PREFECT_API_URL']}/ready").is_success
             return False
 
-        settings = _settings("prefect-server.service") | {"PREFECT_SERVER_DATABASE_CONNECTION_URL": self.database.url}
+        unit = (ROOT / "docs/units/prefect-server.service").read_text()
+        settings = _settings(unit) | {"PREFECT_SERVER_DATABASE_CONNECTION_URL": self.database.url}
         self.start("server", "prefect", "server", "start", "--port", str(self.port), "--no-ui", settings=settings)
         wait_until("Prefect's server responds", responds, 300, max_interval=1)
 
@@ -94,7 +96,7 @@ class Fleet:
         names = [f"worker-{number}" for number in range(count)]
         for name in names:
             words = ("prefect", "worker", "start", "--pool", "etcd-flows", "--type", "process", "--name", name)
-            self.start(name, *words, settings=_settings("etcd-flows-worker.service"))
+            self.start(name, *words, settings=_settings(WORKER_UNIT.text))
         wait_until("all workers poll", lambda: all("started" in self.log(name) for name in names), 300, max_interval=1)
         return names
 

@@ -7,6 +7,7 @@ installed by `pip` from the wheel.
 from __future__ import annotations
 
 import re
+import shlex
 import sys
 import sysconfig
 from dataclasses import dataclass
@@ -14,6 +15,7 @@ from pathlib import Path
 
 import yaml
 
+from tasks.base.config.release import RELEASES_VARIABLE
 from tests.lab.hosts import LabHost
 from tests.lab.system import run
 from tests.support.ci.wheel import ROOT
@@ -29,10 +31,10 @@ _MIRROR = "/srv/etcd"
 
 
 def documented_commands(mark: str) -> list[str]:
-    """Return root's commands in the block after ``<!-- on a host: MARK -->``, except ``pip install``."""
+    """Return the commands in the block after ``<!-- on a host: MARK -->``, except ``pip install``."""
     block = re.search(rf"<!-- on a host: {mark} -->\n```console\n(.*?)```", OPERATIONS, re.DOTALL)
     assert block, f"docs/operations.md has no block {mark!r}"
-    lines = [re.sub(r"\s+#\s.*", "", line[2:]) for line in block[1].splitlines() if line.startswith("# ")]
+    lines = [re.sub(r"\s+#\s.*", "", line[2:]) for line in block[1].splitlines() if line.startswith(("# ", "$ "))]
     return [line for line in lines if "pip install" not in line]
 
 
@@ -41,6 +43,16 @@ class OperatorHost:
     """A lab host on which etcd-flows is installed."""
 
     host: LabHost
+    user: str = "root"  # who installs it and types the commands; root's environments are in /opt, others' in their home
+
+    @property
+    def home(self) -> str:
+        """The user's home directory."""
+        return "/root" if self.user == "root" else f"/home/{self.user}"
+
+    def environment(self, name: str = "etcd-flows") -> str:
+        """The directory of a virtual environment."""
+        return f"/opt/{name}" if self.user == "root" else f"{self.home}/venvs/{name}"
 
     def install(self, wheel: Path, mirror: Path, packages: Path | None = None) -> None:
         """Install the wheel into a virtual environment, and mount the release mirror.
@@ -60,33 +72,47 @@ class OperatorHost:
         self.check_out(wheel, "etcd-flows", *([_OTHERS] if packages else []))
 
     def check_out(self, wheel: Path, name: str, *first: str) -> None:
-        """Create a checkout in /root and its virtual environment in /opt, both with this name."""
+        """Create a checkout in the user's home, and its virtual environment, both with this name."""
         prefix = "/usr" if Path("/usr") == _BASE else _PYTHON  # the hosts run the same Debian release as this machine
-        self.host.exec(f"{prefix}/bin/python3 -m venv /opt/{name}", timeout=300)
+        environment = self.environment(name)
+        self.run(f"{prefix}/bin/python3 -m venv {environment}")
         python = f"python{sys.version_info.major}.{sys.version_info.minor}"
-        self.host.write(f"/opt/{name}/lib/{python}/site-packages/lent.pth", "\n".join((*first, _LENT)))
+        self.host.write(f"{environment}/lib/{python}/site-packages/lent.pth", "\n".join((*first, _LENT)))
         program = Path(sys.executable).with_name("prefect").read_text().partition("\n")[2]
-        self.host.write(f"/opt/{name}/bin/prefect", f"#!/opt/{name}/bin/python\n{program}", 0o755)
-        checkout = self.host.root / "root" / name
+        self.host.write(f"{environment}/bin/prefect", f"#!{environment}/bin/python\n{program}", 0o755)
+        checkout = self.host.root / self.home.lstrip("/") / name
         checkout.mkdir()
         run("cp", "-r", ROOT / "docs", wheel, checkout)
         # The lent packages include the tests' editable installation, which may have the wheel's version.
-        install = f"/opt/{name}/bin/pip install --no-index --no-deps --ignore-installed *.whl"
-        self.host.exec(f"cd /root/{name} && {install}", timeout=300)
+        self.run(f"pip install --no-index --no-deps --ignore-installed {name}/*.whl", checkout=name)
 
-    def run_documented_commands(
-        self, mark: str, *members: LabHost, checkout: str = "etcd-flows", stdin: str = ""
-    ) -> None:
-        """Run the documented commands with the addresses of ``members``; ``stdin`` is their standard input."""
-        for line in documented_commands(mark):
-            command = line.replace("10.0.0.11 10.0.0.12 10.0.0.13", " ".join(member.address for member in members))
-            self.host.exec(f"cd /root/{checkout} && {command}", stdin=stdin, timeout=400)
+    def run(self, script: str, *, code: int = 0, checkout: str = "etcd-flows", stdin: str = "") -> str:
+        """Run a script as the user, in their home, with a virtual environment activated; returns all its output."""
+        path = f"{self.environment(checkout)}/bin:/usr/local/bin:/usr/sbin:/usr/bin"
+        script = f"exec 2>&1; set -e; cd; export PATH={path} {RELEASES_VARIABLE}={_MIRROR}\n{script}"
+        result = self.host.exec_result(
+            f"runuser -u {self.user} -- sh -c {shlex.quote(script)}", stdin=stdin, timeout=600
+        )
+        assert result.returncode == code, result.stdout + result.stderr
+        return result.stdout
+
+    def run_documented_commands(self, mark: str, *, checkout: str = "etcd-flows", stdin: str = "") -> str:
+        """Run the documented commands, root's in the checkout, and return their output."""
+        lines = documented_commands(mark)
+        commands = (line if line.startswith("etcd-flows") else f"cd {checkout} && {line}" for line in lines)
+        return "".join(self.run(command, checkout=checkout, stdin=stdin) for command in commands)
 
     def run_cli(self, *words: str, code: int = 0) -> str:
-        """Run ``etcd-flows`` through the wrapper, as an administrator does."""
+        """Run the service's ``etcd-flows`` as root, and return its standard output."""
         result = self.host.exec_result(f"etcd-flows {' '.join(words)}", timeout=300)
         assert result.returncode == code, result.stdout + result.stderr
         return result.stdout
+
+    def allow_login(self, member: LabHost, user: str = "root") -> None:
+        """Give the user an SSH key with which they can log in to a host, and that host's keys."""
+        self.run("mkdir -p .ssh; [ -e .ssh/id_ed25519 ] || ssh-keygen -q -t ed25519 -N '' -f .ssh/id_ed25519")
+        member.exec(f"cat >>~{user}/.ssh/authorized_keys", stdin=self.run("cat .ssh/id_ed25519.pub"))
+        self.run("cat >>.ssh/known_hosts", stdin=member.known_hosts_lines())
 
     def mount_shared_store(self, directory: Path) -> None:
         """Mount a directory as the store that several operators share."""
@@ -95,7 +121,7 @@ class OperatorHost:
     def write_cluster_file(self, member: LabHost, schedule: str) -> None:
         """Write a cluster file for one member, reached with the operator's key, with a writable store."""
         self.host.write(
-            "/etc/etcd-flows/clusters/prod-a.yaml",
+            f"{self.home}/prod-a.yaml",
             yaml.safe_dump(
                 {
                     "name": "prod-a",
@@ -107,13 +133,11 @@ class OperatorHost:
                 }
             ),
         )
-        member.exec("cat >>/root/.ssh/authorized_keys", stdin=self.host.read(f"{HOME}/.ssh/id_ed25519.pub"))
-        self.host.write(f"{HOME}/.ssh/known_hosts", member.known_hosts_lines())
-        self.host.exec("install -d -m 700 -o etcd-flows -g etcd-flows /srv/backups")
+        self.allow_login(member)
 
-    def snapshot_ids(self) -> list[str]:
+    def snapshot_ids(self, store: str = "/srv/backups") -> list[str]:
         """Return the ids of the stored snapshots, newest first; read from the store's files to save CPU time."""
-        names = self.host.exec("find /srv/backups -path '*/manifests/*.json' -printf '%f\\n'").split()
+        names = self.host.exec(f"find {store} -path '*/manifests/*.json' -printf '%f\\n'").split()
         return sorted((name.removesuffix(".json") for name in names), reverse=True)
 
     def exposure(self, unit: str) -> float:

@@ -374,6 +374,8 @@ class DirectoryBackend(StoreBackend):
             (blocking_path, owner), user = _find_blocking_path(Path(error.filename or root)), os.geteuid()
             remedy = "run all commands as one user, and give that user all files, as root: "
             remedy += shlex.join(["chown", "-R", str(user), str(root)])
+            if user != 0 and owner not in (0, user):  # with chown, the owner would lose their backups
+                remedy = f"run this as user {owner}; for scheduled backups, that user runs `etcd-flows service install`"
             if user == 0:
                 remedy = "if a file server does not accept root (root_squash), run all commands as another user, and "
                 remedy += "give that user all files, on the server; else check CAP_DAC_OVERRIDE, SELinux and lsattr"

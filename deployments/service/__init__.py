@@ -1,0 +1,1 @@
+"""etcd-flows as a service of this machine. Start at :mod:`deployments.service.install`."""

@@ -1,0 +1,58 @@
+"""Where the service's files are. Every command imports this module, so it imports little."""
+
+from __future__ import annotations
+
+import os
+import pwd
+from pathlib import Path
+
+ACCOUNT_NAME = "etcd-flows"
+#: The account's home: Prefect's database, the state directories, its SSH key. Root reads and writes there only as it.
+SERVICE_HOME = Path("/var/lib/etcd-flows-operator")
+#: A directory for each installed version. Not /opt/etcd-flows, which has the programs for monitoring.
+PROGRAMS_DIR = Path("/opt/etcd-flows-service")
+CURRENT_PROGRAM = PROGRAMS_DIR / "current"
+INSTALLED_COMMAND = CURRENT_PROGRAM / "bin/etcd-flows"
+COMMAND_LINK = Path("/usr/local/bin/etcd-flows")
+
+CONFIG_DIR = Path("/etc/etcd-flows")
+CLUSTERS_DIR = CONFIG_DIR / "clusters"
+SECRETS_FILE = CONFIG_DIR / "secrets.env"
+#: If the operator has written it, this machine is a worker of the Prefect server that it names.
+WORKER_FILE = CONFIG_DIR / "worker.env"
+#: For each cluster file that came from a user, a record of that; see :mod:`deployments.service.origin`.
+ORIGINS_DIR = CONFIG_DIR / "origins"
+#: An empty file for each cluster whose backup and check have not succeeded since the installation was changed.
+UNVERIFIED_DIR = CONFIG_DIR / "unverified"
+
+#: The unit sees none of these (``ProtectHome``), or has its own (``PrivateTmp``).
+_HIDDEN_DIRS = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa: S108
+
+
+def is_service_account() -> bool:
+    """Whether this process runs as the service."""
+    try:
+        return pwd.getpwnam(ACCOUNT_NAME).pw_uid == os.geteuid()
+    except KeyError:
+        return False
+
+
+def is_hidden_from_unit(path: Path) -> bool:
+    """Whether the unit can't see a path, or the place that it leads to."""
+    return any(place.is_relative_to(name) for place in (path, Path(os.path.realpath(path))) for name in _HIDDEN_DIRS)
+
+
+def is_service_file(file: Path) -> bool:
+    """Whether a path is one of the service's cluster files, or a link to one."""
+    return CLUSTERS_DIR in (file.absolute().parent, Path(os.path.realpath(file)).parent)
+
+
+def find_service_file(name: str) -> Path | None:
+    """Return the service's cluster file with this name, without its suffix; None if it has none."""
+    files = (CLUSTERS_DIR / f"{name}{suffix}" for suffix in (".yaml", ".yml"))
+    return next((file for file in files if os.path.lexists(file)), None)
+
+
+def list_service_files() -> list[Path]:
+    """Return all cluster files of the service."""
+    return sorted(file for pattern in ("[!.]*.yaml", "[!.]*.yml") for file in CLUSTERS_DIR.glob(pattern))

@@ -1,0 +1,118 @@
+"""``service uninstall``: the plan that removes the unit and the program, and returns each cluster to its user.
+
+No key and no backup is deleted. What has no user to go back to stays with the account, so that stays, too.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterator
+from functools import partial
+
+from deployments.cli.output import print_message
+from deployments.service.access import revoke_host_access
+from deployments.service.file_values import ClusterText
+from deployments.service.handover import choose_writer
+from deployments.service.install import ServicePlan
+from deployments.service.layout import (
+    ACCOUNT_NAME,
+    CLUSTERS_DIR,
+    COMMAND_LINK,
+    CONFIG_DIR,
+    CURRENT_PROGRAM,
+    ORIGINS_DIR,
+    PROGRAMS_DIR,
+    SERVICE_HOME,
+    find_service_file,
+)
+from deployments.service.origin import Origin, origin_path, read_origin
+from deployments.service.program import is_own_command_link, remove_program
+from deployments.service.runs import check_no_cluster_is_being_changed
+from deployments.service.switch import read_service_environment
+from deployments.service.system import Account, ServiceStep, get_service_account, has_service_account
+from deployments.service.transfer import Place, change_owner, check_copy_fits, copy_missing_files, remove_copied_files
+from deployments.service.unit import UNITS, plan_unit_removal
+from tasks.base.config.load import load_cluster
+from tasks.base.config.values import PathContext
+from tasks.base.local.durable import remove_durably, rename_durably
+from tasks.errors import EtcdFlowsError
+
+
+def plan_removal() -> ServicePlan:
+    """Plan the removal of the service. Nothing is changed.
+
+    Raises:
+        Refused: A run is changing a cluster, or a user's disk has no space for their backups.
+    """
+    for unit in UNITS:
+        if unit.is_running:
+            check_no_cluster_is_being_changed(unit.name)
+    steps, notes = list(plan_unit_removal(*UNITS)), list[str]()
+    for name in sorted(file.stem for file in ORIGINS_DIR.glob("*.json")):
+        if (origin := read_origin(name)) and (user := _find_user(origin)):
+            steps += _plan_return(name, origin, user)
+    if is_own_command_link():
+        steps.append(ServiceStep(f"remove {COMMAND_LINK}", COMMAND_LINK.unlink))
+    if PROGRAMS_DIR.exists():
+        steps.append(ServiceStep(f"remove {PROGRAMS_DIR}", _remove_programs))
+    if has_service_account():
+        notes.append(f"the account {ACCOUNT_NAME} stays, with all other keys and backups: {SERVICE_HOME}, {CONFIG_DIR}")
+    return ServicePlan(steps, notes)
+
+
+def _find_user(origin: Origin) -> Account | None:
+    try:
+        return Account.from_uid(origin.uid) if origin.file.parent.is_dir() else None
+    except KeyError:
+        return None
+
+
+def _plan_return(name: str, origin: Origin, user: Account) -> Iterator[ServiceStep]:
+    moves = [(Place(present), Place(previous, user)) for present, previous in origin.moved_dirs.items()]
+    moves = [(source, target) for source, target in moves if source.list_files()]
+    for source, target in moves:
+        check_copy_fits(source, target, "free up disk space, and run this again")
+        yield ServiceStep(f"copy {source.path} back to {target.path}", partial(copy_missing_files, source, target))
+    for directory in filter(os.path.lexists, origin.reassigned_dirs):
+        give_back = partial(change_owner, directory, get_service_account(), user)
+        yield ServiceStep(f"make {user.name} the owner of {directory} again", give_back)
+    if find_service_file(name):
+        yield ServiceStep(f"return the cluster file to {origin.file}", partial(_return_file, name, origin, user))
+    for source, target in moves:
+        yield ServiceStep(f"verify the copy, and remove {source.path}", partial(remove_copied_files, source, target))
+    yield ServiceStep(f"remove the service's key from the hosts of {name}", partial(_revoke, name, origin, user))
+
+
+def _return_file(name: str, origin: Origin, user: Account) -> None:
+    """The file keeps the changes that were made since. A file that has replaced the link stays as it is."""
+    file = find_service_file(name) or CLUSTERS_DIR / name
+    if origin.file.is_symlink() or not origin.file.exists():
+        source = ClusterText(
+            file.read_bytes().decode("utf-8-sig"), PathContext(CLUSTERS_DIR, read_service_environment())
+        )
+        originals = {edit.key: edit.original for edit in origin.edits if source.get_yaml(edit.key) == edit.edited}
+        content = source.replace_values(originals).encode()
+        choose_writer(user, origin.file.parent).write_file(origin.file, content, 0o644)
+    rename_durably(file, file.with_name(f"{file.name}.uninstalled"))
+
+
+def _revoke(name: str, origin: Origin, user: Account) -> None:
+    """A host that is down must not keep the service installed."""
+    try:
+        with user.acting():
+            cluster = load_cluster(origin.file, {**os.environ, "HOME": str(user.home)}).cluster
+        failed = ", ".join(revoke_host_access(user, cluster))
+    except EtcdFlowsError:
+        failed = f"the hosts of {name}"
+    if failed:
+        text = f"warning: could not log in to {failed}; remove the key of {ACCOUNT_NAME}@ from authorized_keys there"
+        print_message(text, "warning", stderr=True)
+    remove_durably(origin_path(name))
+
+
+def _remove_programs() -> None:
+    CURRENT_PROGRAM.unlink(missing_ok=True)
+    for directory in PROGRAMS_DIR.glob("[0-9]*"):
+        remove_program(directory)
+    shutil.rmtree(PROGRAMS_DIR)
