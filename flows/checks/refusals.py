@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from datetime import UTC, datetime
 
 from flows.join_member import plan_join
+from flows.renew_certificates import plan_renewal
 from tasks.base.config.cluster import Host
 from tasks.base.findings import Finding
 from tasks.data.cluster.authority import find_ca_fingerprints, list_snapshots_with_ca
@@ -19,6 +20,7 @@ from tasks.health.observe import Observation
 from tasks.machines.install.binaries import with_installed_version
 from tasks.machines.pki.authority import load_ca_without_key
 from tasks.machines.pki.plan import CaKeyMissing, plan_certificates
+from tasks.machines.pki.renewal import RENEW_AT_HALF_LIFETIME
 from tasks.machines.releases.etcd_tools import locate_etcd_release
 from tasks.operations.membership.join import prepare_join
 from tasks.operations.restore.checks import predict_restore_errors
@@ -75,8 +77,7 @@ def _advised_join(observation: Observation) -> Iterator[tuple[Observation, Clust
 
 
 def _join_findings(observation: Observation, state: ClusterState, host: Host) -> list[Finding]:
-    errors = list_refusals(observation, lambda: plan_member_join(observation.advice.flow, state, host))
-    return [Finding.from_error("error", error, host=error.host) for error in errors]
+    return _to_findings(list_refusals(observation, lambda: plan_member_join(observation.advice.flow, state, host)))
 
 
 def _advised_restore(observation: Observation) -> Iterator[tuple[Observation, ClusterState]]:
@@ -96,16 +97,44 @@ def _restore_findings(observation: Observation, state: ClusterState) -> list[Fin
         lambda: locate_etcd_release(cluster.release),
     ):
         errors += list_refusals(observation, check)
+    return _to_findings(errors)
+
+
+def _advised_renewal(observation: Observation) -> Iterator[tuple[Observation, ClusterState]]:
+    if observation.state and observation.advice.flow == "renew-certificates":
+        yield observation, observation.state
+
+
+def _renewal_findings(observation: Observation, state: ClusterState) -> list[Finding]:
+    def check_renewal() -> None:
+        plan = plan_renewal(state, RENEW_AT_HALF_LIFETIME, datetime.now(UTC))
+        check_needs(state.cluster, plan, state.facts, plan_only=False)
+
+    return _to_findings(list_refusals(observation, check_renewal))
+
+
+def _to_findings(errors: Iterable[EtcdFlowsError]) -> list[Finding]:
     return [Finding.from_error("error", error, host=error.host) for error in errors]
 
 
+def _is_in_advice(*_: object) -> bool:
+    return True
+
+
 CHECKS = (
-    Check("replacement/advised", _advised_join, _join_findings, blocks=JOIN_FLOWS, repeats_advice=lambda *_: True),
+    Check("replacement/advised", _advised_join, _join_findings, blocks=JOIN_FLOWS, repeats_advice=_is_in_advice),
     Check(
         "restore/advised",
         _advised_restore,
         _restore_findings,
         blocks=("disaster-restore",),
-        repeats_advice=lambda *_: True,
+        repeats_advice=_is_in_advice,
+    ),
+    Check(
+        "certificates/advised",
+        _advised_renewal,
+        _renewal_findings,
+        blocks=("renew-certificates",),
+        repeats_advice=_is_in_advice,
     ),
 )

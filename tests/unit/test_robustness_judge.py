@@ -136,9 +136,9 @@ SABOTAGES: dict[Rule, dict[str, partial[None]]] = {
     Rule.LOSS_ANNOUNCED: {
         "members are started on older data": partial(start_members, started_copy="backup"),
         "a lower revision than a backup's is called healthy": partial(
-            check_after_reset_of_all, revision=15, later_writes=0, compacted=12
+            check_after_reset_of_all, later_writes=0, deleted_writes=5, compacted=12
         ),
-        "a reset is not noticed although keys show it": partial(check_after_reset_of_all, revision=10, later_writes=15),
+        "a reset is not noticed although keys show it": partial(check_after_reset_of_all, deleted_writes=0),
         "a reset is not noticed although nothing is compacted": partial(check_after_reset_of_all, compacted=0),
         "a rebuilt member's data is taken to be contained": partial(rebuild_a_member, verdict="equal"),
         "a rebuilt member is not compared although it can be": partial(rebuild_without_comparison, compacted=0),

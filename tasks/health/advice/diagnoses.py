@@ -292,7 +292,7 @@ _PROCESSES = (
     ),
     Diagnosis(
         "member-stopped",
-        "A member has the current data, in which no damage was seen, and was stopped.",
+        "A member has the current data, in which no damage was seen, and was stopped or killed.",
         "`bootstrap-cluster`. If you have run that member with `--force-new-cluster` while the others still have a "
         "quorum, use `replace-member` instead: it would tell them that they were removed, and they would exit.",
         processes.advise_on_stopped_members,
@@ -428,7 +428,7 @@ _MEMBERS = (
         "member-without-data",
         "The others have a quorum, and a member's data is gone, outdated, of another cluster, or seen to be damaged; "
         "or it has missed more upgrades than it can make up for in one step; or it is still a learner.",
-        "`replace-member`.",
+        "`replace-member`; first `snapshot-backup` if several members run on deleted files.",
         membership.advise_on_member_without_data,
     ),
 )

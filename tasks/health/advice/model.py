@@ -19,7 +19,7 @@ class Advice:
 
     Args:
         headline: The state in one short sentence, without an instruction.
-        steps: The steps, in the order in which they are done. At most one runs a command.
+        steps: The steps, in the order in which they are done. At most one is of the kind ``run``.
         members: Names of the members that it is about.
         alternatives: What a person may do instead; the text of each says when.
         details: What logs, hosts and stores show, one line each. They are shown before the steps.

@@ -371,22 +371,22 @@ def check_split_cluster(site: Simulation, *, options: str = "", text: str = "the
 
 
 def check_after_reset_of_all(
-    site: Simulation, *, revision: int = 20, later_writes: int = 5, compacted: int = 22
+    site: Simulation, *, later_writes: int = 15, compacted: int = 22, deleted_writes: int = 10
 ) -> None:
     """The documented limit: the cluster has passed the revision of the newest backup, and has been compacted.
 
     Args:
-        revision: Up to this one, all keys that were written after the reset are deleted again.
+        deleted_writes: Number of the first revisions after the reset, whose keys were deleted again.
     """
     site.write(10)
     site.store("new", FIRST)
     with site.fault(is_traceless=True, is_reset=True):
         site.switch("backup", "/1")
-    for name in (FIRST, SECOND, THIRD):
-        site.change(name, revision=revision)
     site.write(later_writes)
     for name in (FIRST, SECOND, THIRD):
-        site.change(name, compacted=compacted)
+        copy = site.copies[name]
+        applied = {write: revision + deleted_writes * (revision > 10) for write, revision in copy.applied.items()}
+        site.change(name, compacted=compacted, applied=applied, revision=copy.revision + deleted_writes)
     with site.run("check-cluster F") as report:
         report.update(describe_healthy_cluster("the same up to revision 15"))
 

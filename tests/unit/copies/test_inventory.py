@@ -12,7 +12,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from tasks.data.copies.data_copy import CopyKind, DataCopy, Difference
-from tasks.data.copies.inventory import Decision, build_inventory, list_restore_decisions
+from tasks.data.copies.inventory import Decision, build_inventory, explain_candidate, list_restore_decisions
 from tasks.data.copies.stored_copies import list_stored_copies
 from tasks.data.snapshots.catalog.status import derive_status
 from tasks.machines.etcd.members import HashKV
@@ -426,3 +426,11 @@ def test_a_confirmation_or_a_restore_permanently_leaves_one_head(
     for event in [(decision, 0), *later_events]:
         apply_event(history, *event)
         assert len(history.inventory.heads) == 1
+
+
+@pytest.mark.parametrize(("outvoted_revision", "is_highest"), [(9, False), (2, True)])
+def test_a_revision_is_called_the_highest_only_among_all_that_are_offered(
+    outvoted_revision: int, *, is_highest: bool
+) -> None:
+    inventory = build_inventory([stored_copy("a", 3, 1), stored_copy("b", outvoted_revision, 2, **OUTVOTED)], [], NOW)
+    assert ("highest revision" in explain_candidate(inventory.get("a"), inventory)) == is_highest
