@@ -78,7 +78,7 @@ def _mention_failed_runs(evidence: Evidence, advice: Advice) -> Advice:
         if any(run.is_repeated_by(step.command, evidence.cluster) for step in (*advice.steps, *advice.alternatives)):
             advice = advice.with_details(Message(f"{run.flow} failed at {format_time(run.ended_at)}: ", run.problem))
             if run.is_repeated_by(advice.command, evidence.cluster) and advice.step_kinds == {"run"}:
-                text = Message(f"Unless you have done so since {run.flow} failed: ", run.remedy or "correct the cause")
+                text = Message(f"Deal with the failure of {run.flow} first: ", run.remedy or "correct the cause")
                 advice = advice.with_steps(NextStep("fix", text))
     return advice
 

@@ -22,7 +22,8 @@ UNIT_SETTINGS_FUNCTIONS = load_script(__file__, "unit_settings.sh")
 
 #: How a process has ended, by systemd's ExecMainCode, which is si_code of waitid(2).
 _PROCESS_ENDINGS = {"1": "exited", "2": "killed", "3": "exited"}
-_FIRST_SIGNAL_STATUS = 129
+#: A wrapper exits with these if SIGINT, SIGKILL or SIGTERM has ended etcd.
+_STATUSES_AFTER_STOP = ("0", "130", "137", "143")
 
 
 class SystemdHost(HostKind):
@@ -79,8 +80,7 @@ class SystemdHost(HostKind):
             # "not started" is also the moment in which systemd restarts a process that was killed once.
             return (ending == "exited" and restarts >= 1) or (ending == "not started" and restarts >= 2)
         status = states.get("ExecMainStatus", "")
-        # systemd has given up on it. A wrapper reports the signal that has stopped etcd as a status above 128.
-        has_failed = states.get("ActiveState") == "failed" and 0 < int(status or 0) < _FIRST_SIGNAL_STATUS
+        has_failed = states.get("ActiveState") == "failed" and status not in _STATUSES_AFTER_STOP
         return ending == "exited" and (has_failed or self._shows_removal(status))
 
     @abstractmethod
