@@ -1,5 +1,7 @@
 """check-cluster: check members, certificates, disks, backups, monitoring and drift. It changes no host.
 
+A run of a deployment starts replace-member, if that is all that the cluster needs: see :mod:`tasks.health.repair`.
+
 Manual equivalent: `etcdctl endpoint status`, `alarm list` and `endpoint hashkv`; on each host `systemctl status`, `df`
 and `openssl x509 -enddate`; list the backups; open Prometheus's targets; compare the hosts with the cluster file,
 and the leader's `/debug/vars` with `member list`.
@@ -17,6 +19,7 @@ from flows.reports.checks import CheckReport
 from flows.runtime.check_results import publish_check_failure, publish_health, publish_member_metrics
 from flows.runtime.cluster_flow import cluster_flow
 from flows.runtime.inspection import inspect_health, judge_cluster
+from flows.runtime.repair import prepare_repair
 from tasks.base.config.cluster import Cluster
 
 
@@ -25,7 +28,7 @@ def check_cluster(cluster: Cluster, options: CheckCluster) -> CheckReport:
     with publish_check_failure(cluster):
         verdict = judge_cluster(inspect_health(cluster), deep=options.deep)
     verdict = publish_member_metrics(verdict)
-    publish_health(verdict)
+    publish_health(verdict, prepare_repair(verdict))
     return CheckReport.from_findings(
         cluster.name, verdict.findings, verdict.advice, verdict.promises, verdict.minor_findings
     )

@@ -17,6 +17,7 @@ from flows.declarations.clusters import AddMember, ReplaceMember
 from flows.reports.members import JoinReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.approval import check_confirmation
+from flows.runtime.repair import authorize_replacement
 from tasks.base.config.cluster import Cluster
 from tasks.base.findings import Finding
 from tasks.data.cluster.authority import recover_ca
@@ -50,7 +51,10 @@ def join_member(cluster: Cluster, options: AddMember | ReplaceMember) -> JoinRep
     """Add or replace a member, or resume an interrupted run that does."""
     flow = options.flow.name
     host = find_host(cluster, options.member)
-    if not options.plan_only:
+    approval = None
+    if isinstance(options, ReplaceMember):
+        approval = authorize_replacement(cluster, options)
+    elif not options.plan_only:
         check_confirmation(cluster, options.confirm)
     state = inspect_cluster(cluster)
     check_host_reachable(state, host)
@@ -89,7 +93,7 @@ def join_member(cluster: Cluster, options: AddMember | ReplaceMember) -> JoinRep
         return JoinReport.not_applied(plan, host)
 
     started, lock = time.monotonic(), cluster_lock(reachable, flow)
-    outcome = apply_plan(reachable, plan, lock, replan, exact=True)
+    outcome = apply_plan(reachable, plan, lock, replan, exact=True, approval=approval)
     members = update_targets_and_read_members(state.cluster, reachable)
     return JoinReport.from_outcome(plan, join, outcome, members, seconds=time.monotonic() - started)
 

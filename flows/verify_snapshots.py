@@ -60,5 +60,5 @@ def verify_snapshots(cluster: Cluster, options: VerifySnapshots) -> Verification
             open_copy = partial(verify_snapshot_copy, keys=keys, inspector=inspector, scratch_parent=scratch_parent)
             verification = verify_copies(repository, queue, open_copy, signing_key, deadline)
         verification = add_known_damage(repository, verification, only_chosen=bool(options.snapshots))
-    publish_verification_event(cluster, verification)
+    publish_verification_event(cluster, verification, is_partial=bool(options.snapshots or options.store))
     return VerificationReport.from_run(cluster.name, verification, applied=True)

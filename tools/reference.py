@@ -21,7 +21,7 @@ from deployments.cli.commands.schema import JsonSchema, build_cluster_file_schem
 from deployments.cli.main import main
 from deployments.server.automations import (
     APPROVAL_AUTOMATIONS,
-    EVENT_NOTIFICATIONS,
+    INCIDENT_AUTOMATIONS,
     AutomationSpec,
     crash_automations,
     recorder_automations,
@@ -32,7 +32,7 @@ from flows.declarations.deployments import deployment_name
 from flows.declarations.options import FlowOption, FlowOptions
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.load import parse_cluster
-from tasks.base.output.events import EVENT_DESCRIPTIONS, EVENT_NAME_PREFIX
+from tasks.base.output.events import EVENT_DESCRIPTIONS, EVENT_NAME_PREFIX, INCIDENT_KINDS
 from tasks.base.output.units import format_duration
 from tasks.health.advice.diagnoses import DIAGNOSES_BY_SUBJECT
 from tasks.machines.plans.diagram import format_mermaid
@@ -166,17 +166,27 @@ def _events_page() -> str:
         )
         for automation in (*crash_automations(), *recorder_automations(), *APPROVAL_AUTOMATIONS)
     ]
-    told_of += [(name, f"`{event}`", subject) for name, event, subject, _ in EVENT_NOTIFICATIONS]
+    told_of += [(spec.name.removeprefix(OURS), _describe_trigger(spec), "the event's") for spec in INCIDENT_AUTOMATIONS]
+    incidents = [
+        (f"`{EVENT_NAME_PREFIX}{event}`", kind.title, kind.end_title) for event, kind in INCIDENT_KINDS.items()
+    ]
     parts = [
         (DOCS / "events.md").read_text().partition(MARK)[0].rstrip(),
         MARK,
         "## The events",
         as_markdown_rows(("event", "when", "payload"), rows),
+        "## The incidents",
+        as_markdown_rows(("fault", "first message", "last message"), incidents),
         f"## The automations\n\nTheir names start with `{OURS.strip()}`. There is one `backup missed` for each cluster "
-        "whose backups have a schedule.",
+        "whose backups have a schedule, and one `no worker` for each work pool; each has a second automation for its "
+        "end. Each receiver has a copy of the others that send a message.",
         as_markdown_rows(
             ("automation", "reacts to", "message"),
-            [*told_of, ("backup missed", "no `etcd-flows.snapshot.completed` in time", "No etcd backup of ...")],
+            [
+                *told_of,
+                ("backup missed", "no `etcd-flows.snapshot.completed` in time", "No etcd backup of ..."),
+                ("no worker", "no `prefect.work-pool.ready` in time", "No worker of etcd-flows is running"),
+            ],
         ),
     ]
     return "\n\n".join(parts) + "\n"

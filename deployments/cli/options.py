@@ -27,6 +27,6 @@ notify_option = click.option(
     default="",
     envvar="ETCD_FLOWS_NOTIFY",
     metavar="TYPE/NAME",
-    help="Prefect notification block for approvals, failed restores, backups and drills, and unhealthy clusters. "
-    "Default: the one used so far; `none` turns messages off.",
+    help="Prefect notification block that gets the messages about all clusters, in addition to their receivers. "
+    "Default: the one used so far; `none` for no block.",
 )

@@ -1,65 +1,64 @@
 """Prefect automations: notifications, and the end of runs whose worker was lost.
 
-They are triggered by the events of :mod:`tasks.base.output.events`, and by Prefect's events about runs. "Backup missed"
-waits for the event of a complete backup, so it also alerts if no worker is running, if the schedule was paused, or if
-backups reach only some of the stores.
+Flows decide what is worth a message (:mod:`tasks.base.output.incidents`), and two automations deliver that. The others
+are for faults during which no code of ours runs: a crash, a work pool without a worker, or no backup for too long.
+:mod:`deployments.server.notifications` registers them, with their receivers.
 """
 
 from __future__ import annotations
 
-import hashlib
-import json
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
 from datetime import timedelta
-from uuid import UUID
 
-from prefect.client.orchestration import SyncPrefectClient
 from prefect.client.schemas.objects import StateType
-from prefect.events.actions import ChangeFlowRunState, DoNothing, RunDeployment, SendNotification
-from prefect.events.schemas.automations import AutomationCore, EventTrigger, Posture
+from prefect.events.actions import ChangeFlowRunState, RunDeployment
+from prefect.events.schemas.automations import EventTrigger, Posture
 from prefect.events.schemas.events import ResourceSpecification
-from prefect.exceptions import ObjectNotFound
 
-from deployments.server.register import run_requests_in_parallel
-from deployments.server.registered import iter_all_pages
-from deployments.server.specs import RegistrationChange, diff_registrations
 from flows.declarations import FLOWS
-from flows.declarations.backups import ContinuousBackup, SnapshotBackup
-from flows.declarations.clusters import CheckCluster
+from flows.declarations.backups import ContinuousBackup
 from flows.declarations.options import DEPLOYMENT_TAG
+from flows.runtime.prefect.crashes import CRASH_KIND, FREQUENT_FLOWS, LOST_WORKER_MESSAGE, REPEATED_CRASH_AUTOMATION
 from flows.runtime.prefect.recorders import FIRST_RECORDER_TAG, RECORDER_SILENCE, SUPERSEDED_STATE
 from flows.runtime.prefect.schedules import SKIPPED_STATE
-from flows.runtime.prefect.suspend import AWAITING_APPROVAL_STATE
+from flows.runtime.prefect.suspend import NOT_APPROVED_TAG
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import NO_CLUSTER, Command
-from tasks.base.output.events import EVENT_NAME_PREFIX, INCIDENT_LABEL, RECOVERY_BY_FAULT
+from tasks.base.output.incidents import REMINDER_INTERVAL
 from tasks.base.output.units import format_duration
 from tasks.data.snapshots.backup_age import max_backup_age_for_cron
-from tasks.errors import InputError
 
 #: Prefix of the names of our automations; others are never changed.
 AUTOMATION_PREFIX = "etcd-flows: "
-_MISSED_BACKUP_PREFIX = f"{AUTOMATION_PREFIX}backup missed: "
 
 ResourceLabels = dict[str, str | list[str]]
 _RUNS: ResourceLabels = {"prefect.resource.id": "prefect.flow-run.*"}
 _CLUSTERS: ResourceLabels = {"prefect.resource.id": "etcd-flows.cluster.*"}
-#: Label of a related resource of every run of ours.
-_DEPLOYMENT_TAG_LABELS: ResourceLabels = {
-    "prefect.resource.role": "tag",
-    "prefect.resource.id": f"prefect.tag.{DEPLOYMENT_TAG}",
-}
+
+
+def select_tags(*tags: str) -> ResourceLabels:
+    """Return the labels of a related resource of the runs that have one of these tags."""
+    return {"prefect.resource.role": "tag", "prefect.resource.id": [f"prefect.tag.{tag}" for tag in tags]}
+
+
+#: Selects every run of ours.
+_DEPLOYMENT_TAG_LABELS = select_tags(DEPLOYMENT_TAG)
 
 
 @dataclass(frozen=True)
 class AutomationSpec:
-    """One automation.
+    """One automation. Its texts are Jinja templates for Prefect.
 
     Args:
         actions: Actions in addition to the notification.
         subject: Subject of the notification; empty for none.
-        body: Body of the notification, a Jinja template for Prefect.
+        body: Body of the notification.
+        about: What the notification is about. With the subject, it identifies an incident in PagerDuty or Opsgenie.
+        ends: For a notification about the end of a fault, the subject of the one about its start.
+        is_critical: Whether receivers with ``severity: critical`` get it, too.
+        cluster: Name of the cluster file that it is for; empty if it is for all.
+        pool: Likewise, the work pool.
     """
 
     name: str
@@ -67,31 +66,11 @@ class AutomationSpec:
     actions: tuple[ChangeFlowRunState | RunDeployment, ...] = ()
     subject: str = ""
     body: str = ""
-
-    def version(self, block: UUID | None) -> str:
-        """A version that changes whenever the automation changes."""
-        parts = [self.trigger.model_dump(), [action.model_dump() for action in self.actions], self.subject, self.body]
-        text = json.dumps(
-            [*parts, block], default=lambda value: sorted(value) if isinstance(value, set) else str(value)
-        )
-        return hashlib.sha256(text.encode()).hexdigest()[:12]
-
-    def to_prefect(self, block: UUID | None) -> AutomationCore:
-        """The automation for Prefect's API. Without the id of a notification block, nobody is notified."""
-        actions: list[ChangeFlowRunState | RunDeployment | SendNotification] = [*self.actions]
-        if block and self.subject:
-            actions.append(
-                SendNotification(
-                    type="send-notification", block_document_id=block, subject=self.subject, body=self.body
-                )
-            )
-        return AutomationCore(
-            name=self.name,
-            enabled=True,
-            description=f"made by etcd-flows; version {self.version(block)}",
-            trigger=self.trigger,
-            actions=[*actions] if actions else [DoNothing(type="do-nothing")],
-        )
+    about: str = ""
+    ends: str = ""
+    is_critical: bool = False
+    cluster: str = ""
+    pool: str = ""
 
 
 def _build_trigger(
@@ -110,7 +89,8 @@ def _build_trigger(
         related: Labels of other resources that the event must refer to.
         missing: Trigger if none of the events has occurred for this time.
         after: Start to wait only after one of these events.
-        quiet: Without ``missing``, the time for which the trigger ignores the events after it has fired.
+        quiet: Without ``missing``, the time for which the trigger ignores the events after it has fired; or, with
+            ``after``, for which it waits.
         for_each: Labels by which events are counted separately. With any, Prefect ignores events that never occurred.
     """
     return EventTrigger(
@@ -130,11 +110,7 @@ def _build_state_change(state: StateType, name: str, message: str, *, force: boo
     return ChangeFlowRunState(type="change-flow-run-state", state=state, name=name, message=message, force=force)
 
 
-#: A fault that lasts is told again after this time. Less than a day, so that each daily run can send its message.
-REMINDER_INTERVAL = timedelta(hours=23)
-_FAULT_BODY = (
-    "{{ event.resource['prefect.resource.name'] }}: {{ event.payload['why'] }}\nWhat to do: {{ event.payload['next'] }}"
-)
+_RUN_CLUSTER = "{{ flow_run.parameters['cluster'] }}"
 _CHECK_OF_RUN = Command("check-cluster", cluster="{{flow_run.parameters.cluster}}")
 _CRASH_BODY = (
     "{{ flow_run.parameters['cluster'] }}: {{ flow.name }} has crashed on worker "
@@ -142,20 +118,8 @@ _CRASH_BODY = (
     "What to do: read the log of run {{ flow_run.id }}; if it could not start, first check the free space in that "
     f"worker's temporary directory. Then run: {_CHECK_OF_RUN!s}"
 )
-_RESTORE_STATE_BODY = (
-    "{{ event.resource['prefect.resource.name'] }}: {{ event.payload['why'] }}\n"
-    "State: {{ event.payload['state'] }}\n"
-    "What to do: {{ event.payload['next'] }}"
-)
 #: These are for runs that wait for approval. Prefect's server ends them at their deadline, with its own messages.
 APPROVAL_AUTOMATIONS = (
-    AutomationSpec(
-        f"{AUTOMATION_PREFIX}approval needed",
-        _build_trigger({f"prefect.flow-run.{AWAITING_APPROVAL_STATE}"}, _RUNS),
-        (),
-        "An etcd-flows run is waiting for approval",
-        "{{ flow_run.state.message }}\nRun: {{ flow_run.name }} ({{ flow_run.id }})",
-    ),
     AutomationSpec(
         f"{AUTOMATION_PREFIX}approval timed out",
         _build_trigger(
@@ -180,83 +144,109 @@ APPROVAL_AUTOMATIONS = (
         ),
         "An approval timed out",
         "{{ flow_run.name }} (run {{ flow_run.id }}): its plan was not approved in time, so it was not applied",
+        _RUN_CLUSTER,
+    ),
+    AutomationSpec(
+        f"{AUTOMATION_PREFIX}plan rejected",
+        _build_trigger({"prefect.flow-run.Cancelled"}, _RUNS, [select_tags(NOT_APPROVED_TAG)]),
+        (
+            _build_state_change(
+                StateType.CANCELLED,
+                "Rejected",
+                "the plan was rejected: it was not applied, and nothing was changed",
+                force=True,
+            ),
+        ),
     ),
 )
-#: Notifications that are the same for all clusters: name, event, subject and body.
-EVENT_NOTIFICATIONS = (
-    ("restore interrupted", "etcd-flows.restore.interrupted", "An etcd restore was interrupted", _RESTORE_STATE_BODY),
-    ("restore failed", "etcd-flows.restore.failed", "An etcd restore failed", _RESTORE_STATE_BODY),
-    ("backup failed", "etcd-flows.snapshot.failed", "An etcd backup failed", _FAULT_BODY),
-    (
-        "changes not stored",
-        "etcd-flows.changes.late",
-        "Changes to an etcd cluster's data are not being stored",
-        _FAULT_BODY,
+#: These deliver the messages of flows.
+INCIDENT_AUTOMATIONS = (
+    AutomationSpec(
+        f"{AUTOMATION_PREFIX}incident opened",
+        _build_trigger({"etcd-flows.incident.opened", "etcd-flows.notice"}, _CLUSTERS),
+        subject="{{ event.payload['title'] }}",
+        body="{{ event.payload['text'] }}",
+        about="{{ event.payload['about'] }}",
+        is_critical=True,
     ),
-    (
-        "data replaced",
-        "etcd-flows.changes.replaced",
-        "An etcd cluster lacks changes that its backups have",
-        _FAULT_BODY,
+    AutomationSpec(
+        f"{AUTOMATION_PREFIX}incident resolved",
+        _build_trigger({"etcd-flows.incident.resolved"}, _CLUSTERS),
+        subject="{{ event.payload['title'] }}",
+        body="{{ event.payload['text'] }}",
+        about="{{ event.payload['about'] }}",
+        ends="{{ event.payload['fault'] }}",
+        is_critical=True,
     ),
-    ("keys lost", "etcd-flows.keys.lost", "Many keys of an etcd cluster were deleted", _FAULT_BODY),
-    ("drill failed", "etcd-flows.drill.failed", "A restore drill failed", _FAULT_BODY),
-    (
-        "verification failed",
-        "etcd-flows.verification.failed",
-        "A stored etcd backup failed verification",
-        _FAULT_BODY,
-    ),
-    ("run failed", "etcd-flows.run.failed", "A scheduled run of etcd-flows failed", _FAULT_BODY),
-    ("cluster unhealthy", "etcd-flows.cluster.unhealthy", "An etcd cluster is unhealthy", _FAULT_BODY),
 )
 
 
-def build_automation_specs(clusters: Mapping[str, Cluster]) -> tuple[AutomationSpec, ...]:
-    """All automations for these clusters."""
-    automations = [
-        *crash_automations(),
-        *recorder_automations(),
-        *APPROVAL_AUTOMATIONS,
-        *event_automations(),
-    ]
+def build_automation_specs(clusters: Mapping[str, Cluster], pool: str = "") -> tuple[AutomationSpec, ...]:
+    """All automations for these clusters, by the names of their files, and for their work pool."""
+    automations = [*crash_automations(), *recorder_automations(), *APPROVAL_AUTOMATIONS, *INCIDENT_AUTOMATIONS]
+    if pool:
+        automations += missing_worker_automations(pool)
     for name, cluster in sorted(clusters.items()):
         schedule = cluster.snapshots.schedule
         if schedule and cluster.snapshots.stores:
-            automations.append(missed_backup_automation(name, max_backup_age_for_cron(schedule), cluster.name))
+            automations += missed_backup_automations(name, max_backup_age_for_cron(schedule), cluster.name)
     return tuple(automations)
 
 
-def event_automations(reminder: timedelta = REMINDER_INTERVAL) -> tuple[AutomationSpec, ...]:
-    """The notifications about our events: at once, but about a fault that lasts, not for each run."""
-    fault_events = {f"{EVENT_NAME_PREFIX}{name}" for name in RECOVERY_BY_FAULT}
-    automations = []
-    for name, event, subject, body in EVENT_NOTIFICATIONS:
-        trigger = _build_trigger({event}, _CLUSTERS)
-        if event in fault_events:
-            trigger = _build_trigger(
-                {event}, _CLUSTERS, quiet=reminder, for_each=("prefect.resource.id", INCIDENT_LABEL)
-            )
-        automations.append(AutomationSpec(f"{AUTOMATION_PREFIX}{name}", trigger, (), subject, body))
-    return tuple(automations)
+#: For how long after its message the end of a fault is waited for.
+_MAX_FAULT_DURATION = timedelta(days=365)
 
 
-def missed_backup_automation(file: str, within: timedelta, cluster_name: str) -> AutomationSpec:
-    """An alert if a cluster has had no complete backup for this time, named after its file, as its deployments are."""
+def _build_end(fault: AutomationSpec, event: str, resource_name: str, subject: str, body: str) -> AutomationSpec:
+    """The message about the first event of a resource after the automation of a fault has fired."""
+    resource: ResourceLabels = {"prefect.resource.name": [fault.name, resource_name]}
+    fired = frozenset({"prefect.automation.triggered"})
+    trigger = _build_trigger({event}, resource, after=fired, quiet=_MAX_FAULT_DURATION, for_each=())
+    return replace(
+        fault, name=f"{fault.name}: resolved", trigger=trigger, subject=subject, body=body, ends=fault.subject
+    )
+
+
+def missed_backup_automations(file: str, within: timedelta, cluster_name: str) -> tuple[AutomationSpec, ...]:
+    """The messages if a cluster has had no complete backup for this time; named after its file, as deployments are."""
     events = {"etcd-flows.snapshot.completed", "etcd-flows.schedule.paused"}
     resource: ResourceLabels = {"prefect.resource.id": f"etcd-flows.cluster.{cluster_name}"}
     waited = format_duration(within.total_seconds())
     list_command = Command("snapshots list", cluster=file)
     remove_command = Command("deploy", "--remove", file, cluster=NO_CLUSTER)
-    return AutomationSpec(
-        f"{_MISSED_BACKUP_PREFIX}{file}",
+    missed = AutomationSpec(
+        f"{AUTOMATION_PREFIX}backup missed: {file}",
         # Each backup starts the time anew. Without `after`, Prefect has fixed windows, and needs two or three of them.
         _build_trigger(events, resource, missing=within, after=frozenset(events), for_each=()),
-        (),
-        f"No etcd backup of {cluster_name}",
-        f"{cluster_name} has had no complete backup for {waited}. Is a worker running? "
+        subject=f"No etcd backup of {cluster_name}",
+        body=f"{cluster_name} has had no complete backup for {waited}. Is a worker running? "
         f"`{list_command!s}` shows what there is. If the cluster no longer exists: `{remove_command!s}`",
+        is_critical=True,
+        cluster=file,
     )
+    subject, body = f"{cluster_name} is backed up again", f"{cluster_name}: resolved. All stores have a new backup."
+    return missed, _build_end(missed, "etcd-flows.snapshot.completed", cluster_name, subject, body)
+
+
+#: A work pool may lack a worker for this time, as during a restart. Prefect needs up to 2 minutes to notice that.
+WORKER_OUTAGE = timedelta(minutes=3)
+
+
+def missing_worker_automations(pool: str, outage: timedelta = WORKER_OUTAGE) -> tuple[AutomationSpec, ...]:
+    """The messages if a work pool has no worker."""
+    ready, not_ready = "prefect.work-pool.ready", frozenset({"prefect.work-pool.not-ready"})
+    missing = AutomationSpec(
+        f"{AUTOMATION_PREFIX}no worker: {pool}",
+        _build_trigger({ready}, {"prefect.resource.name": pool}, missing=outage, after=not_ready, for_each=()),
+        subject="No worker of etcd-flows is running",
+        body=f"The work pool {pool} has no worker, so its clusters are neither backed up nor checked.\n"
+        "What to do: start the service or the worker; if it is running, its log shows why it can't reach Prefect",
+        about=pool,
+        is_critical=True,
+        pool=pool,
+    )
+    subject, body = "A worker of etcd-flows is running again", f"The work pool {pool} has a worker again."
+    return missing, _build_end(missing, ready, pool, subject, body)
 
 
 #: A run without a heartbeat for this time counts as crashed. Prefect sends one every three minutes, and none arrives
@@ -274,7 +264,7 @@ _INVALID_PARAMETERS_AUTOMATION = AutomationSpec(
     _build_trigger(
         {"prefect.flow-run.Failed"},
         {**_RUNS, "prefect.state-message": "Validation of flow parameters failed*"},
-        [_DEPLOYMENT_TAG_LABELS],
+        [_DEPLOYMENT_TAG_LABELS, select_tags("auto-scheduled")],
         quiet=REMINDER_INTERVAL,
         for_each=["related:deployment:prefect.resource.id"],
     ),
@@ -283,6 +273,7 @@ _INVALID_PARAMETERS_AUTOMATION = AutomationSpec(
     "{{ flow_run.parameters['cluster'] }}: {{ flow.name }} could not start: {{ flow_run.state.message }}\n"
     "What to do: install the same version of etcd-flows on all workers, then run: "
     f"{Command('deploy', cluster='{{flow_run.parameters.cluster}}')!s}",
+    _RUN_CLUSTER,
 )
 
 
@@ -292,7 +283,7 @@ def crash_automations(silent: timedelta = HEARTBEAT_TIMEOUT) -> tuple[Automation
     Prefect's server ignores both for a run that has ended: an event of that may be lost. A run that is still running
     after all is not affected, and sets its own state at its end.
     """
-    lost = f"no heartbeat for {format_duration(silent.total_seconds())}: its worker was probably lost"
+    lost = f"{LOST_WORKER_MESSAGE} {format_duration(silent.total_seconds())}: its worker was probably lost"
     next_step = "check-cluster shows the state of the cluster and what to do next"
 
     def silence(name: str, state: StateType, *after: str) -> AutomationSpec:
@@ -305,24 +296,32 @@ def crash_automations(silent: timedelta = HEARTBEAT_TIMEOUT) -> tuple[Automation
             (_build_state_change(state, state.value.title(), f"{lost}; {next_step}"),),
         )
 
-    def notify(name: str, flow_names: list[str], run_name: str, quiet: timedelta, label: str) -> AutomationSpec:
-        runs: ResourceLabels = {**_RUNS, "prefect.resource.name": run_name}
-        related = [_select_flows(flow_names), _DEPLOYMENT_TAG_LABELS]
-        trigger = _build_trigger({"prefect.flow-run.Crashed"}, runs, related, quiet=quiet, for_each=[label])
-        return AutomationSpec(f"{AUTOMATION_PREFIX}{name}", trigger, (), "A run of etcd-flows crashed", _CRASH_BODY)
+    def notify(name: str, trigger: EventTrigger, *, is_critical: bool = False) -> AutomationSpec:
+        about = f"{_RUN_CLUSTER}, {{{{ flow.name }}}}"
+        return AutomationSpec(name, trigger, (), CRASH_KIND.title, _CRASH_BODY, about, is_critical=is_critical)
 
-    frequent_flows = [options.flow.name for options in (CheckCluster, SnapshotBackup, ContinuousBackup)]
-    other_flows = [options.flow.name for options in FLOWS if options.flow.name not in frequent_flows]
-    # All clusters share the recorders' deployment, so only a run's name has its cluster. A run gets that name when it
-    # starts; before that, the cause of a crash is the worker, not the cluster.
-    recorder_name = ContinuousBackup.flow.run_name.format(cluster="*")
-    deployment_id = "related:deployment:prefect.resource.id"
+    other_flows = [options.flow.name for options in FLOWS if options.flow.name not in FREQUENT_FLOWS]
+    crashed = {"prefect.flow-run.Crashed"}
+    each_crash = _build_trigger(crashed, _RUNS, [_select_flows(other_flows), _DEPLOYMENT_TAG_LABELS])
+    # A recorder gets its name when it starts, and from then on a successor if it crashes. When a run is found to have
+    # lost its worker, another worker has long taken over, or `no worker` has been reported.
+    unhealed_runs: ResourceLabels = {
+        **_RUNS,
+        "prefect.resource.name": f"!{ContinuousBackup.flow.run_name.format(cluster='*')}",
+        "prefect.state-message": f"!{LOST_WORKER_MESSAGE}*",
+    }
+    first_crash = _build_trigger(
+        crashed,
+        unhealed_runs,
+        [_select_flows(FREQUENT_FLOWS), _DEPLOYMENT_TAG_LABELS],
+        quiet=REMINDER_INTERVAL,
+        for_each=["related:deployment:prefect.resource.id"],
+    )
     return (
         silence("no heartbeat", StateType.CRASHED, "heartbeat", "Running", *_STARTING_STATES),
         silence("no heartbeat while being cancelled", StateType.CANCELLED, "Cancelling"),
-        notify("run crashed", other_flows, "*", timedelta(0), "prefect.resource.id"),
-        notify("check or backup crashed", frequent_flows, f"!{recorder_name}", REMINDER_INTERVAL, deployment_id),
-        notify("continuous backup crashed", frequent_flows, recorder_name, REMINDER_INTERVAL, "prefect.resource.name"),
+        notify(f"{AUTOMATION_PREFIX}run crashed", each_crash, is_critical=True),
+        notify(REPEATED_CRASH_AUTOMATION, first_crash),
         _INVALID_PARAMETERS_AUTOMATION,
     )
 
@@ -361,78 +360,3 @@ def recorder_automations(silent: timedelta = RECORDER_SILENCE) -> tuple[Automati
 
 def _select_flows(names: list[str]) -> ResourceLabels:
     return {"prefect.resource.role": "flow", "prefect.resource.name": names}
-
-
-def register_automations(
-    client: SyncPrefectClient,
-    desired: tuple[AutomationSpec, ...],
-    notify: str,
-    *,
-    clusters: Collection[str] = (),
-    plan_only: bool = False,
-) -> dict[str, RegistrationChange]:
-    """Update the server's automations to the declared ones; returns the (planned) changes by name.
-
-    Args:
-        notify: Notification block, ``type/name`` as in `prefect block ls`. Empty keeps the current one; with `none`,
-            the automations notify nobody and only create an event.
-        clusters: Names of clusters that have a file here or are to be removed, and of their files; alerts about others
-            are kept.
-
-    Raises:
-        InputError: The notification block does not exist.
-    """
-    registered = {
-        existing.name: existing
-        for existing in iter_all_pages(client.read_automations)
-        if existing.name.startswith(AUTOMATION_PREFIX)
-    }
-    block = _find_notification_block(client, notify) if notify else current_notification_block(registered.values())
-    versions = {name: existing.description.rpartition(" ")[2] for name, existing in registered.items()}
-    by_name = {automation.name: automation for automation in desired}
-    plan = diff_registrations(
-        {automation.name: automation.version(block) for automation in desired},
-        versions,
-        lambda name: (
-            name.startswith(_MISSED_BACKUP_PREFIX) and name.removeprefix(_MISSED_BACKUP_PREFIX) not in clusters
-        ),
-    )
-
-    def apply_change(name: str) -> None:
-        if plan[name] == "remove":
-            client.delete_automation(registered[name].id)
-        elif plan[name] == "change":
-            update = by_name[name].to_prefect(block)
-            # An automation that was disabled in the UI stays disabled.
-            client.update_automation(
-                registered[name].id, update.model_copy(update={"enabled": registered[name].enabled})
-            )
-        else:
-            client.create_automation(by_name[name].to_prefect(block))
-
-    if not plan_only:
-        run_requests_in_parallel([name for name, change in plan.items() if change != "keep"], apply_change)
-    return plan
-
-
-def current_notification_block(automations: Iterable[AutomationCore]) -> UUID | None:
-    """Id of the notification block that these automations use; None if they notify nobody."""
-    actions = (action for automation in automations for action in automation.actions)
-    return next((action.block_document_id for action in actions if isinstance(action, SendNotification)), None)
-
-
-def _find_notification_block(client: SyncPrefectClient, notify: str) -> UUID | None:
-    if notify == "none":
-        return None
-    slug, slash, name = notify.partition("/")
-    missing = InputError(
-        f"there is no notification block {notify!r}",
-        state="notifications are sent as before",
-        remedy="create it in Prefect's UI, or use a name from `prefect block ls`, such as slack-webhook/on-call",
-    )
-    if not slash:
-        raise missing
-    try:
-        return client.read_block_document_by_name(name, slug).id
-    except ObjectNotFound as error:
-        raise missing from error

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 SERVER_LAUNCH_CODE = (
     "import sys; from deployments.server.process import run_prefect_server as run_server; run_server(int(sys.argv[1]))"
 )
+#: Python code that runs the watcher of the members; the name of the work pool follows as an argument.
+WATCHER_LAUNCH_CODE = "import sys; from deployments.server.watcher import run_watcher; run_watcher(sys.argv[1])"
 #: Environment of a server that runs permanently; also in docs/units/prefect-server.service.
 SERVER_SETTINGS = {
     # Keep events while the database is busy, up to 50,000; by default they are dropped after five attempts.

@@ -8,6 +8,7 @@ from flows.declarations.options import (
     FlowInfo,
     FlowOptions,
     accept_option,
+    approval_seconds_option,
     confirm_option,
     option,
     plan_only_option,
@@ -238,14 +239,7 @@ class DisasterRestore(FlowOptions):
         "",
     )
     plan_only: bool = plan_only_option()
-    approval_seconds: float = option(
-        "How long a run of a deployment waits for the approval of its plan, in seconds; then it fails and nothing is "
-        "changed.",
-        3600.0,
-        flags=(),
-        minimum=1,
-        maximum=30 * 86400,
-    )
+    approval_seconds: float = approval_seconds_option()
 
     def __init__(self, **values: Any) -> None:
         super().__init__(**values)

@@ -7,6 +7,7 @@ from flows.declarations.options import (
     FlowInfo,
     FlowOptions,
     accept_option,
+    approval_seconds_option,
     confirm_option,
     option,
     plan_only_option,
@@ -207,9 +208,10 @@ class ReplaceMember(FlowOptions):
         unfinished_work="the member may be stopped or removed, and not rebuilt yet",
     )
     member: str = option("Name of the member in the cluster file; its host may be a new machine.", argument=True)
-    confirm: str = confirm_option()
+    confirm: str = confirm_option("a run of a deployment waits for approval, and a command is refused")
     accept: tuple[str, ...] = accept_option(Override.BLOCKED_PEERS, Override.CURRENT_DATA, Override.NO_SAFETY_SNAPSHOT)
     plan_only: bool = plan_only_option()
+    approval_seconds: float = approval_seconds_option()
     requested_by: str = requested_by_option("record of the replacement")
     reason: str = reason_option("record of the replacement")
 

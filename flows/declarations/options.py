@@ -146,6 +146,18 @@ def confirm_option(otherwise: str = "nothing is changed") -> Any:
     return option(f"Name of the cluster, as confirmation; without it {otherwise}.", "", metavar="NAME")
 
 
+def approval_seconds_option() -> Any:
+    """Declare the option for the time that a plan waits for its approval."""
+    return option(
+        "How long a run of a deployment waits for the approval of its plan, in seconds; then it fails and nothing is "
+        "changed.",
+        3600.0,
+        flags=(),
+        minimum=1,
+        maximum=30 * 86400,
+    )
+
+
 def requested_by_option(stored_in: str) -> Any:
     """Declare the option for the person who requested the run."""
     return option(

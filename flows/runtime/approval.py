@@ -8,6 +8,7 @@ flow again with the same parameters. The flow plans again, and asks again if the
 from __future__ import annotations
 
 from flows.declarations.backups import DisasterRestore
+from flows.declarations.clusters import ReplaceMember
 from flows.runtime.approval_model import Approval, ApprovalNeeded, ApprovalRequest
 from flows.runtime.requester import name_requester
 from tasks.base.config.cluster import Cluster
@@ -22,7 +23,7 @@ _UNNAMED = "an unnamed user"
 _MAX_NAME_LENGTH = 200
 
 
-def confirm_or_ask_for_approval(cluster: Cluster, options: DisasterRestore) -> ApprovalRequest | None:
+def confirm_or_ask_for_approval(cluster: Cluster, options: DisasterRestore | ReplaceMember) -> ApprovalRequest | None:
     """How to ask for approval, if a run of a deployment has no valid confirmation; otherwise None.
 
     Raises:

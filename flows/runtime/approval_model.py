@@ -51,3 +51,7 @@ class ApprovalNeeded(Exception):
         self.question = question
         self.asked = request
         self.why_again = why_again
+
+
+class RunNotNeeded(Exception):
+    """Ends a repair whose fault has gone while it waited; the text is the message of its skipped run."""

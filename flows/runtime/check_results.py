@@ -12,15 +12,22 @@ from flows.runtime.overview import publish_backup_overview, publish_member_overv
 from tasks.base.config.cluster import Cluster
 from tasks.base.findings import Finding
 from tasks.base.messages import Command, Message, Wording
-from tasks.base.output.events import publish_error, publish_event, publish_fault
+from tasks.base.next_steps import format_steps
+from tasks.base.output.events import awaits_first_backup, publish_error, publish_event, publish_fault
 from tasks.base.run import current_run, task
 from tasks.errors import EtcdFlowsError, InputError
+from tasks.health.checks.application_certificates import read_application_certificates
+from tasks.health.incidents import build_check_results
 from tasks.health.model import Check
 from tasks.health.observe import Observation, everything
 from tasks.health.promises import describe_reservation
 from tasks.health.registry import run_checks
 from tasks.health.verdict import Verdict
-from tasks.operations.monitoring.flow_metrics import member_host_metrics, prometheus_cert_metrics
+from tasks.operations.monitoring.flow_metrics import (
+    application_cert_metrics,
+    member_host_metrics,
+    prometheus_cert_metrics,
+)
 from tasks.operations.monitoring.publishing import publish_metrics
 
 
@@ -53,6 +60,7 @@ def _publish_metrics(observation: Observation) -> Iterator[Finding]:
         for name in member_names
     ]
     updates += [prometheus_cert_metrics(name, expiry) for name, expiry in read_prometheus_expiry(observation).items()]
+    updates.append(application_cert_metrics(cluster, read_application_certificates(observation)))
     if problem := publish_metrics(cluster, *updates):
         remedy = (
             "until check-cluster can report to Prometheus again, alerts about backups, certificates and clocks use "
@@ -62,9 +70,14 @@ def _publish_metrics(observation: Observation) -> Iterator[Finding]:
 
 
 @task("publish-health")
-def publish_health(verdict: Verdict) -> None:
-    """Send ``cluster.healthy`` or ``cluster.unhealthy``, and update the overview page."""
-    cluster, advice, promises = verdict.observation.cluster, verdict.advice, verdict.promises
+def publish_health(verdict: Verdict, repair_note: str = "") -> None:
+    """Send ``cluster.healthy`` or ``cluster.unhealthy``, open and resolve incidents, and update the overview page.
+
+    Args:
+        repair_note: What the service does about the advice.
+    """
+    evidence, advice, promises = verdict.observation.evidence, verdict.advice, verdict.promises
+    cluster = evidence.cluster
     errors = [finding for finding in verdict.findings if finding.level == "error"]
     summary: Wording = advice.text
     if advice.is_healthy and (reservation := describe_reservation(promises)):
@@ -75,14 +88,24 @@ def publish_health(verdict: Verdict) -> None:
         "advice": summary,
         "promises": {promise.name: promise.state for promise in promises},
     }
+    has_no_backup = bool(evidence.backup and evidence.backup.stores_empty)
+    results = build_check_results(
+        verdict,
+        current_run().started,
+        repair_note=repair_note,
+        awaits_first_backup=has_no_backup and awaits_first_backup(cluster),
+    )
     if verdict.health == "healthy":
         publish_event("cluster.healthy", cluster.name, payload)
+        current_run().report_checks(results)
     else:
         holds_all = advice.is_healthy and all(promise.holds for promise in promises)
         why = errors[0].summary if holds_all else summary
-        failed_checks = sorted({f"{error.check} {error.host}" for error in errors})
-        cause = " ".join((advice.diagnosis, *advice.members, *failed_checks, *(promise.state for promise in promises)))
-        command = Command("check-cluster", cluster=cluster)
-        publish_fault("cluster.unhealthy", cluster.name, why, command, cause=cause, details=payload)
+        remedies = [
+            format_steps(advice.steps, advice.alternatives),
+            *(finding.remedy for _, finding in verdict.list_news(verdict.results)),
+        ]
+        next_step = next(filter(None, remedies), Command("check-cluster", cluster=cluster))
+        publish_fault("cluster.unhealthy", cluster.name, why, next_step, results=results, details=payload)
     publish_member_overview(verdict, current_run().started)
     publish_backup_overview(cluster)

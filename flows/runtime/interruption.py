@@ -12,7 +12,7 @@ from flows.declarations.options import FlowOptions
 from flows.runtime.inspection import inspect_health
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Command, Message, join_messages
-from tasks.base.output.events import publish_event
+from tasks.base.output.events import publish_fault
 from tasks.base.output.progress import emit
 from tasks.base.output.units import plural
 from tasks.base.run import current_run
@@ -78,8 +78,8 @@ def _report_interrupted_restore(cluster: Cluster, ending: str, aftermath: _After
     command = (len(advice.steps) == 1 and advice.command) or Command("check-cluster", cluster=cluster)
     state = join_messages("; ", filter(None, (advice.summary, advice.stake)))
     report = EtcdFlowsError(headline, state=state, remedy=Message("run: ", command))
-    payload = {"run": current_run().id, "why": report.message, "state": report.state, "next": command}
-    publish_event("restore.interrupted", cluster.name, payload)
+    details = {"run": current_run().id, "state": report.state}
+    publish_fault("restore.interrupted", cluster.name, report.message, command, cause=current_run().id, details=details)
     return report
 
 

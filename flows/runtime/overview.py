@@ -11,6 +11,7 @@ from tasks.base.findings import Finding
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.artifacts import format_artifact
 from tasks.base.output.blocks import Block, Notes
+from tasks.base.output.incidents import CheckResults
 from tasks.base.output.next_steps import render_steps
 from tasks.base.output.overview_line import LinePart, LineSubject
 from tasks.base.output.promises import Promise, summarize_promises
@@ -21,6 +22,7 @@ from tasks.errors import EtcdFlowsError, InputError, LockHeld, Refused, to_singl
 from tasks.health.advice.evidence import NewestBackup
 from tasks.health.advice.model import Advice
 from tasks.health.advice.newest_backup import summarize_backups
+from tasks.health.incidents import list_passed_store_checks
 from tasks.health.summary import find_backup_figures
 from tasks.health.verdict import Verdict
 
@@ -92,6 +94,7 @@ def publish_backup_overview(cluster: Cluster) -> None:
         return
     now = datetime.now(UTC)
     verdict = judge_stores(cluster, *_read_and_publish_snapshots(cluster, now))
+    current_run().report_checks(CheckResults(cluster.name, passed=list_passed_store_checks(verdict), observed=now))
     latest, drill = find_backup_figures(verdict.observation.catalogs)
     # Times, not ages: the overview page is read long after it was written.
     are_all_read = len(verdict.observation.catalogs) == len(cluster.snapshots.stores)

@@ -27,6 +27,7 @@ from typing import Any, Generic, ParamSpec, Protocol, Self, TypeVar
 from tasks.base.config.current_cluster import get_retry_settings
 from tasks.base.messages import Wording
 from tasks.base.output.blocks import Block, map_texts
+from tasks.base.output.incidents import CheckResults
 from tasks.base.output.overview_line import LinePart, LineSubject
 from tasks.base.output.progress import emit, warn_about_retry
 from tasks.base.output.snapshot_list import SnapshotList
@@ -260,6 +261,9 @@ class Run:
 
     def send(self, event: str, resource: Mapping[str, str], payload: Mapping[str, Any]) -> None:
         """Send an event to Prefect, for automations. Returns immediately."""
+
+    def report_checks(self, results: CheckResults) -> None:
+        """Open and resolve incidents in Prefect. Returns immediately, unless the run has been closed."""
 
     def find_last_event(self, event: str, resource: Mapping[str, str]) -> str:
         """Return the id of the newest event with this name and resource in Prefect; empty if there is none."""

@@ -14,12 +14,13 @@ from typing import Any
 
 import httpx
 import pytest
+from prefect.events import Event
 
-from deployments.server.automations import EVENT_NOTIFICATIONS
 from flows.declarations.backups import ContinuousBackup
 from flows.declarations.options import DEPLOYMENT_TAG
+from flows.runtime.prefect.crashes import LOST_WORKER_MESSAGE
 from flows.runtime.prefect.suspend import AWAITING_APPROVAL_STATE
-from tasks.base.output.events import EVENT_NAME_PREFIX, RECOVERY_BY_FAULT
+from tasks.base.output.events import INCIDENT_KINDS
 from tests.lab.system import wait_until
 from tests.support.prefect.server import PrefectServer
 from tests.support.prefect.webhooks import SAVE_BLOCK, Webhook
@@ -27,33 +28,43 @@ from tests.support.prefect.webhooks import SAVE_BLOCK, Webhook
 # Extended: it mostly waits, and a loaded machine would change what it measures.
 pytestmark = [pytest.mark.component, pytest.mark.extended]
 
-REMINDER_SECONDS, BACKUP_SECONDS, SILENCE_SECONDS = 60, 30, 30
+BACKUP_SECONDS, SILENCE_SECONDS = 30, 30
 REGISTER = f"""
 from datetime import timedelta
 from prefect.client.orchestration import get_client
 from deployments.server import automations
-missed_backups = [
-    automations.missed_backup_automation(name, timedelta(seconds={BACKUP_SECONDS}), name) for name in ("once", "never")
-]
-specs = (*automations.event_automations(timedelta(seconds={REMINDER_SECONDS})), *missed_backups)
-silence = timedelta(seconds={SILENCE_SECONDS})
+from deployments.server.notifications import register_automations
+specs, silence = automations.INCIDENT_AUTOMATIONS, timedelta(seconds={SILENCE_SECONDS})
+for name in ("once", "never"):
+    specs += automations.missed_backup_automations(name, timedelta(seconds={BACKUP_SECONDS}), name)
 specs += (*automations.crash_automations(silence), *automations.recorder_automations(silence))
-specs += automations.APPROVAL_AUTOMATIONS
+specs += (*automations.APPROVAL_AUTOMATIONS, *automations.missing_worker_automations("lambda", timedelta(seconds=10)))
 with get_client(sync_client=True) as client:
-    automations.register_automations(client, specs, "custom-webhook/on-call")
+    register_automations(client, specs, "custom-webhook/on-call")
 """
-#: Arguments: cluster, cause, names of events. The cause is also the text of the message.
+#: Arguments: cluster, cause, and names of events; with a minus, their checks pass. The cause is the message's text.
 SEND = """
 import sys
+from contextlib import closing
 from flows.runtime.prefect.run import PrefectRun
-from tasks.base.output.events import RECOVERY_BY_FAULT, publish_event, publish_fault
+from tasks.base.output.events import INCIDENT_KINDS, publish_event, publish_fault, publish_passed
 cluster, cause, *events = sys.argv[1:]
-with PrefectRun():
+with PrefectRun() as run, closing(run):
     for event in events:
-        if event in RECOVERY_BY_FAULT:
+        if event in INCIDENT_KINDS:
             publish_fault(event, cluster, cause, "repair it", cause=cause)
+        elif event.startswith("-"):
+            publish_passed(cluster, (event[1:],))
         else:
-            publish_event(event, cluster, {"why": cause, "state": "down", "next": "repair it"})
+            publish_event(event, cluster, {})
+"""
+#: Arguments: the id of a run that works, and the name of its flow.
+END_CRASHES = """
+import sys
+from prefect.client.orchestration import get_client
+from flows.runtime.prefect.crashes import publish_end_of_crashes
+with get_client(sync_client=True) as client:
+    publish_end_of_crashes(client, client.read_flow_run(sys.argv[1]), sys.argv[2])
 """
 
 
@@ -73,7 +84,7 @@ class OnCall:
 
     def deploy(self, flow: str, cluster: str) -> str:
         """Create a deployment that no worker serves, and return its id."""
-        fields = {"name": cluster, "tags": [DEPLOYMENT_TAG], "parameters": {"cluster": cluster}}
+        fields = {"name": cluster, "tags": [DEPLOYMENT_TAG, "auto-scheduled"], "parameters": {"cluster": cluster}}
         return str(self.post("/deployments/", flow_id=self.post("/flows/", name=flow)["id"], **fields)["id"])
 
     def start_run(self, deployment_id: str, *states: dict[str, Any]) -> str:
@@ -95,10 +106,6 @@ class OnCall:
         """Wait for that many messages with the text; there must be no more."""
         wait_until(f"{count} messages have {text!r}", lambda: len(self.list_messages(text)) >= count, 120)
         assert len(self.list_messages(text)) == count
-
-    def count_events(self, cluster: str) -> int:
-        resource = {"id": [f"{EVENT_NAME_PREFIX}cluster.{cluster}"]}
-        return int(self.post("/events/filter", filter={"resource": resource})["total"])
 
 
 @contextmanager
@@ -129,51 +136,60 @@ def test_a_missed_backup_is_told_one_period_after_the_last_one_also_if_there_was
     with takes(2 * BACKUP_SECONDS):
         on_call.wait_for("once has had no complete backup", 2)
     assert on_call.list_messages("never has had no complete backup")
+    on_call.wait_for("once: resolved", 0)
+    on_call.python(SEND, "once", "", "snapshot.completed", "snapshot.completed")
+    on_call.wait_for("once: resolved", 1)
 
 
-def test_each_failure_is_told_at_once_and_one_that_lasts_only_after_the_reminders_interval(on_call: OnCall) -> None:
-    events = [event.removeprefix(EVENT_NAME_PREFIX) for _, event, _, _ in EVENT_NOTIFICATIONS]
-    restore_count = len({*events} - RECOVERY_BY_FAULT.keys())
-    on_call.python(SEND, "alpha", "disk", *events)
-    reminder_at = time.monotonic() + REMINDER_SECONDS
-    on_call.wait_for("alpha: disk\n", len(events))
-    assert all(message["body"].endswith("What to do: repair it") for message in on_call.list_messages("alpha"))
-
-    on_call.python(SEND, "alpha", "disk", *events)
-    on_call.python(SEND, "alpha", "network", *events)
-    on_call.wait_for("alpha: network\n", len(events))
-    on_call.wait_for("alpha: disk\n", len(events) + restore_count)
-
-    time.sleep(max(0.0, reminder_at - time.monotonic()))
-    on_call.python(SEND, "alpha", "disk", *events)
-    on_call.wait_for("alpha: disk\n", 2 * len(events) + restore_count)
+def test_each_fault_and_its_end_are_told_once_and_again_if_it_returns(on_call: OnCall) -> None:
+    faults, ends, count = [*INCIDENT_KINDS], [f"-{event}" for event in INCIDENT_KINDS], len(INCIDENT_KINDS)
+    on_call.python(SEND, "alpha", "disk", *faults, *faults)
+    on_call.python(SEND, "alpha", "network", *faults, *ends, *ends, *faults)
+    on_call.wait_for("alpha: network\nWhat to do: repair it", 2 * count)
+    on_call.wait_for("alpha: resolved after", count)
+    on_call.wait_for("alpha: disk\n", count)
 
 
-def test_a_fault_that_has_ended_and_returns_is_told_again(on_call: OnCall) -> None:
-    recoveries = {fault: recovery for fault, recovery in RECOVERY_BY_FAULT.items() if recovery}
-    on_call.python(SEND, "beta", "disk", *recoveries.keys(), *recoveries.values())
-    wait_until("the server has stored them", lambda: on_call.count_events("beta") == 2 * len(recoveries), 60)
-    on_call.python(SEND, "beta", "disk", *recoveries.keys())
-    on_call.wait_for("beta: disk\n", 2 * len(recoveries))
-
-
-def test_each_crash_of_a_restore_is_told_but_of_a_check_only_the_first(on_call: OnCall) -> None:
-    for flow in ("check-cluster", "disaster-restore"):
+def test_each_crash_of_a_restore_is_told_but_of_a_check_only_the_first_and_the_end(on_call: OnCall) -> None:
+    crashed = {"type": "CRASHED", "message": "killed"}
+    for flow in ("disaster-restore", "check-cluster"):
         deployment_id = on_call.deploy(flow, "gamma")
         for _ in range(2):
-            on_call.start_run(deployment_id, {"type": "CRASHED", "message": "killed"})
+            on_call.start_run(deployment_id, crashed)
     on_call.wait_for("gamma: disaster-restore has crashed on worker w1: killed", 2)
     on_call.wait_for("gamma: check-cluster has crashed on worker w1: killed", 1)
 
+    on_call.python(END_CRASHES, on_call.start_run(deployment_id, {"type": "RUNNING"}), "check-cluster")
+    on_call.wait_for("gamma: resolved. check-cluster runs again", 1)
+    on_call.start_run(deployment_id, crashed)
+    on_call.wait_for("gamma: check-cluster has crashed on worker w1: killed", 2)
 
-def test_the_first_crash_of_each_clusters_recorder_is_told_although_they_share_a_deployment(on_call: OnCall) -> None:
-    deployment_id = on_call.deploy("continuous-backup", "shared")
-    for cluster in ("iota", "iota", "kappa"):
-        fields = {"name": ContinuousBackup.flow.run_name.format(cluster=cluster), "parameters": {"cluster": cluster}}
-        run = on_call.post(f"/deployments/{deployment_id}/create_flow_run", **fields)
-        on_call.post(f"/flow_runs/{run['id']}/set_state", state={"type": "CRASHED"}, force=True)
-    on_call.wait_for("kappa: continuous-backup has crashed", 1)
+
+def test_a_crash_that_heals_is_not_told(on_call: OnCall) -> None:
+    deployment_id = on_call.deploy("continuous-backup", "iota")
+    name = ContinuousBackup.flow.run_name.format(cluster="iota")
+    run = on_call.post(f"/deployments/{deployment_id}/create_flow_run", name=name)
+    on_call.post(f"/flow_runs/{run['id']}/set_state", state={"type": "CRASHED"}, force=True)
+    on_call.start_run(deployment_id, {"type": "CRASHED", "message": f"{LOST_WORKER_MESSAGE} 15 min"})
+    on_call.start_run(deployment_id, {"type": "CRASHED", "message": "it can't start"})
     on_call.wait_for("iota: continuous-backup has crashed", 1)
+    assert on_call.list_messages("it can't start")
+
+
+def test_a_work_pool_without_a_worker_is_told_unless_one_is_back_soon(on_call: OnCall) -> None:
+    def send(*states: str) -> None:
+        resource = {"prefect.resource.id": "prefect.work-pool.1", "prefect.resource.name": "lambda"}
+        for state in states:
+            event = Event.model_validate({"event": f"prefect.work-pool.{state}", "resource": resource})
+            httpx.post(f"{on_call.server.url}/events", json=[event.model_dump(mode="json")]).raise_for_status()
+
+    send("not-ready", "ready")
+    time.sleep(20)
+    assert not on_call.list_messages("lambda")
+    send("not-ready")
+    on_call.wait_for("lambda has no worker", 1)
+    send("ready")
+    on_call.wait_for("lambda has a worker again", 1)
 
 
 def test_the_runs_of_a_lost_worker_end_after_the_time_without_a_heartbeat(on_call: OnCall) -> None:
@@ -190,15 +206,13 @@ def test_the_runs_of_a_lost_worker_end_after_the_time_without_a_heartbeat(on_cal
         wait_until("all have ended", lambda: list_states() == ["Crashed", "Crashed", "Cancelled", "Completed"], 30)
 
 
-def test_an_approval_is_asked_for_at_once_and_its_timeout_is_told_when_it_is_over(on_call: OnCall) -> None:
+def test_the_timeout_of_an_approval_is_told_when_it_is_over(on_call: OnCall) -> None:
     deadline = datetime.now(UTC) + timedelta(seconds=2 * SILENCE_SECONDS)  # waiting is no missing heartbeat
     details = {"pause_timeout": deadline.isoformat(), "pause_reschedule": True}
     waiting = {"type": "PAUSED", "name": AWAITING_APPROVAL_STATE, "message": "approve this", "state_details": details}
     deployment_id = on_call.deploy("remove-member", "epsilon")
     run_id = on_call.start_run(deployment_id, {"type": "RUNNING"}, waiting)
     with takes(2 * SILENCE_SECONDS):
-        with takes(0):
-            on_call.wait_for("approve this", 1)
         on_call.wait_for(f"(run {run_id}): its plan was not approved in time", 1)
         wait_until("it is refused", lambda: on_call.list_runs(deployment_id)[0]["state_name"] == "Refused", 30)
 

@@ -24,8 +24,8 @@ import yaml
 
 from deployments.cli.commands import demo
 from deployments.cli.commands.serve import SERVE_READY_MESSAGE
-from deployments.server.automations import EVENT_NOTIFICATIONS
 from flows.runtime.prefect.snapshot_list import get_form_snapshot_choices
+from tasks.base.output.events import INCIDENT_KINDS
 from tasks.machines.pki.certificates import private_key_to_pem
 from tests.lab.system import wait_until
 from tests.support.cli.fork_server import FORK_SERVER
@@ -251,10 +251,11 @@ with get_client(sync_client=True) as client:
 SHORT_BACKUP_DEADLINE = """
 from datetime import timedelta
 from prefect.client.orchestration import get_client
-from deployments.server.automations import missed_backup_automation, register_automations
+from deployments.server.automations import missed_backup_automations
+from deployments.server.notifications import register_automations
 with get_client(sync_client=True) as client:
-    automation = missed_backup_automation("alpha", timedelta(seconds=15), "alpha")
-    register_automations(client, (automation,), "custom-webhook/on-call")
+    automations = missed_backup_automations("alpha", timedelta(seconds=15), "alpha")
+    register_automations(client, automations, "custom-webhook/on-call")
 """
 
 
@@ -511,7 +512,7 @@ def exercise_serve(site: ServeSite, etcd_release_dir: Path) -> None:
     site.python(SAVE_BLOCK, webhook.url)
     deploy_result = site.run("deploy", "--notify", "custom-webhook/on-call", "--json")
     assert deploy_result.returncode == 0, deploy_result
-    assert {*assert_matches_schema("deploy", deploy_result.stdout)["automations"].values()} == {"change"}, deploy_result
+    assert {*assert_matches_schema("deploy", deploy_result.stdout)["automations"].values()} == {"change", "keep"}
     assert site.run("deploy", "--notify", "custom-webhook/nobody").returncode == 2
     (site.directory / "backups/alpha").rename(site.directory / "elsewhere")
     (site.directory / "backups/alpha").write_text("a file where the store was")
@@ -521,12 +522,10 @@ def exercise_serve(site: ServeSite, etcd_release_dir: Path) -> None:
     assert site.run_visibly("verify-snapshots", "alpha").returncode == 1
     assert site.run_visibly("check-cluster", "beta").returncode == 1, "no member of it was ever built"
     # Other tests cover the notifications of restores.
-    failure_subjects = ("backup failed", "drill failed", "verification failed", "cluster unhealthy")
-    alpha_subjects = {subject: "alpha" for name, _, subject, _ in EVENT_NOTIFICATIONS if name in failure_subjects}
-    cluster_by_subject = alpha_subjects | {"An etcd cluster is unhealthy": "beta"}
-    assert len(cluster_by_subject) == len(failure_subjects)
-    subjects = webhook.wait_for({*cluster_by_subject})
-    assert {subject: name for subject, name in cluster_by_subject.items() if name not in subjects[subject]} == {}
+    titles = {INCIDENT_KINDS[event].title for event in ("snapshot.failed", "drill.failed", "verification.failed")}
+    bodies = webhook.wait_for(titles)
+    assert all(bodies[title].startswith("alpha: ") for title in titles), bodies
+    assert not any(body.startswith("beta: ") for body in bodies.values()), "nobody is called before it is built"
     # Replaces all others: it fires after 15 seconds without a backup, instead of hours.
     site.python(SHORT_BACKUP_DEADLINE)
     webhook.wait_for({"No etcd backup of alpha"})

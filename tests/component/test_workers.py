@@ -17,6 +17,7 @@ import httpx
 import pytest
 import yaml
 
+from flows.runtime.prefect.crashes import CRASH_KIND
 from tasks.base.config.load import load_cluster
 from tasks.base.local.state_dir import cluster_state_dir, hold_local_command_lock
 from tests.lab.system import wait_until
@@ -35,7 +36,8 @@ CLI = (sys.executable, "-m", "deployments.cli.main")
 SHORT_CRASH_TIMEOUT = """
 from datetime import timedelta
 from prefect.client.orchestration import get_client
-from deployments.server.automations import crash_automations, register_automations
+from deployments.server.automations import crash_automations
+from deployments.server.notifications import register_automations
 with get_client(sync_client=True) as client:
     register_automations(client, crash_automations(timedelta(seconds=45)), "")
 """
@@ -224,7 +226,7 @@ def test_a_recorder_is_back_within_five_minutes_and_the_older_of_two_ends(
     assert "last-key" in site.run(*CLI, "snapshots", "get", "real", "at revision 5", "--prefix", "")
 
 
-def test_a_first_recorder_that_cannot_start_is_tried_again_and_a_later_crash_is_told_too(
+def test_a_first_recorder_that_cannot_start_is_tried_again_and_both_are_told(
     site: WorkerSite, etcd_release_dir: Path
 ) -> None:
     """With the real times, so it waits for four minutes."""
@@ -252,9 +254,7 @@ def test_a_first_recorder_that_cannot_start_is_tried_again_and_a_later_crash_is_
     wait_until("another run has started", lambda: bool(list_running_runs()), 300)
     wait_until("changes are stored", lambda: any((site.directory / "backups").rglob("changes/*")), 120)
 
-    (run,) = list_running_runs()
-    os.kill(int(run["infrastructure_pid"].rpartition(":")[2]), signal.SIGKILL)
-    wait_until("that crash is told, too", lambda: count_messages() == 2, 120)
+    assert "continuous-backup runs again" in webhook.wait_for({CRASH_KIND.end_title})[CRASH_KIND.end_title]
     webhook.server.shutdown()
 
 
@@ -291,7 +291,9 @@ def test_a_lasting_fault_of_scheduled_runs_is_told_once_with_cluster_cause_and_n
 
     with hold_local_command_lock(state_dir, "snapshot-backup"):
         file.write_text(valid_text)
-        wait_for_only_message("Refused", "snapshot-backup has failed on worker")
+        wait_until("backups are refused", lambda: any(run["state_name"] == "Refused" for run in site.runs()), 240)
+    wait_until("a backup has ended the incident", lambda: len(webhook.bodies) > 1, 240)
+    assert "resolved after" in webhook.bodies[1]["body"], "a run that meets another one of ours calls nobody"
 
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4k", "full", temporary_dir], check=True)
     try:

@@ -26,7 +26,8 @@ from prefect.exceptions import ObjectNotFound, PrefectHTTPStatusError
 from deployments.cli.cluster_files import duplicate_cluster_errors, load_all_clusters
 from deployments.cli.commands.trigger import parse_flow_parameters
 from deployments.server.api import REGISTRATION_INCOMPLETE, PrefectApiError, translate_api_errors
-from deployments.server.automations import build_automation_specs, missed_backup_automation, register_automations
+from deployments.server.automations import build_automation_specs, missed_backup_automations
+from deployments.server.notifications import build_automations, register_automations
 from deployments.server.register import RegistrationPlan, _build_fields, plan_registration, register_deployments
 from deployments.server.specs import (
     DEFAULT_QUEUE,
@@ -404,18 +405,17 @@ def test_a_plan_shows_if_an_old_copy_would_make_backups_rarer() -> None:
 def test_automations_are_kept_unless_a_change_is_requested() -> None:
     automations, block = build_automation_specs({"a": continuous_cluster()}), uuid4()
     present = [
-        automation.to_prefect(block)
-        for automation in (*automations, missed_backup_automation("prod-b", timedelta(hours=9), "beta"))
+        *build_automations((*automations, *missed_backup_automations("prod-b", timedelta(hours=9), "beta")), block)
     ]
-    client = Mock(read_automations=lambda **_: present)
+    client = Mock(read_automations=lambda **_: present, read_latest_artifacts=lambda **_: [])
 
-    def planned(notify: str, *clusters: str) -> dict[str, str]:
-        return dict(register_automations(client, automations, notify, clusters=clusters, plan_only=True))
+    def planned(notify: str, *remove: str) -> dict[str, str]:
+        return dict(register_automations(client, automations, notify, remove=remove, plan_only=True))
 
     assert "etcd-flows: backup missed: a" in planned(""), "`deploy --remove` takes the file's name"
     assert {*planned("").values()} == {"keep"}, "messages are sent to the same block, and prod-b has a file elsewhere"
     assert planned("", "prod-b")["etcd-flows: backup missed: prod-b"] == "remove"
-    assert {*planned("none", "prod-b").values()} == {"change", "remove"}
+    assert {*planned("none", "prod-b").values()} == {"change", "keep", "remove"}
 
 
 def test_clusters_are_loaded_by_file_name_and_duplicates_are_reported(

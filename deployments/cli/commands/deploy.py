@@ -117,7 +117,8 @@ def run_deploy(
     url = configure_prefect_client()
     from prefect.client.orchestration import get_client
 
-    from deployments.server import automations
+    from deployments.server.automations import build_automation_specs
+    from deployments.server.notifications import register_automations
     from deployments.server.register import plan_registration, register_deployments
 
     state = "nothing was changed" if plan_only else REGISTRATION_INCOMPLETE
@@ -135,11 +136,13 @@ def run_deploy(
         if not as_json:
             print_blocks([Headline(f"deployments at {url}:"), *plan.render()])
         # The automations come first: they have to see all events of the first run of continuous-backup.
-        automation_changes = automations.register_automations(
+        automation_changes = register_automations(
             client,
-            automations.build_automation_specs(clusters),
+            build_automation_specs(clusters, plan.pool),
             notify,
-            clusters={*remove, *clusters, *(cluster.name for cluster in clusters.values())},
+            clusters=clusters,
+            remove=remove,
+            pool=plan.pool,
             plan_only=plan_only,
         )
         if not plan_only:

@@ -1,7 +1,7 @@
 """``etcd-flows serve``: everything on one machine: a Prefect server if none is configured, all deployments, a worker.
 
-The server and the worker are child processes, and are restarted if they exit. Runs continue without the server. If this
-process is killed, both end too.
+The server, the worker and the watcher of the members are child processes, and are restarted if they exit. Runs continue
+without the server. If this process is killed, they end too.
 """
 
 from __future__ import annotations
@@ -43,6 +43,7 @@ from deployments.server.process import (
     LOW_LOAD_SETTINGS,
     SERVER_LAUNCH_CODE,
     SERVER_SETTINGS,
+    WATCHER_LAUNCH_CODE,
     child_python_command,
     terminate_process,
 )
@@ -216,6 +217,7 @@ def _serve(options: ServeOptions, children: _ChildProcesses, stop: threading.Eve
     os.environ.setdefault("PREFECT_CLIENT_MAX_RETRIES", WORKER_API_RETRIES)
     words = ["worker", "start", "--pool", options.pool, "--type", "process"]
     children.start("worker", _WORKER_LAUNCH_CODE, words, server.directory / "worker.log")
+    children.start("watcher", WATCHER_LAUNCH_CODE, [options.pool], server.directory / "watcher.log")
     parallel = f"parallel backups and checks: up to {options.limit}"
     print_message(f"serving {plural(len(clusters), 'cluster')}; {parallel}; {SERVE_READY_MESSAGE}")
     _notify_systemd("READY=1")
@@ -314,7 +316,8 @@ def _register(
     """
     from prefect.client.orchestration import get_client
 
-    from deployments.server import automations
+    from deployments.server.automations import build_automation_specs
+    from deployments.server.notifications import register_automations
     from deployments.server.register import plan_registration, register_deployments
     from flows.runtime.prefect.overview import add_missing_lines, update_overview_page
 
@@ -323,13 +326,12 @@ def _register(
         clusters = {name: cluster for name, cluster in clusters.items() if name not in plan.left}
         print_blocks(plan.render())
         # The automations come first: they have to see all events of the first run of continuous-backup.
-        specs = automations.build_automation_specs(clusters)
-        names = {*clusters, *(cluster.name for cluster in clusters.values())}
+        specs = build_automation_specs(clusters, plan.pool)
         try:
-            automations.register_automations(client, specs, options.notify, clusters=names)
+            register_automations(client, specs, options.notify, clusters=clusters, pool=plan.pool)
         except InputError as error:  # the block can only be created while the server is running
             print_warning(error)
-            automations.register_automations(client, specs, "", clusters=names)
+            register_automations(client, specs, "", clusters=clusters, pool=plan.pool)
         register_deployments(client, plan, options.limit)
         unchecked_names = add_missing_lines(client, [cluster.name for cluster in clusters.values()])
         page = format_artifact_page(update_overview_page(client))

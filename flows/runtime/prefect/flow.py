@@ -20,9 +20,9 @@ from prefect.task_runners import ThreadPoolTaskRunner
 from pydantic import Field
 
 from flows.declarations.options import FlowOption, FlowOptions
-from flows.runtime.approval_model import ApprovalNeeded
+from flows.runtime.approval_model import ApprovalNeeded, RunNotNeeded
 from flows.runtime.prefect.advice import find_deployed_cluster, format_option_help
-from flows.runtime.prefect.failures import publish_run_failure
+from flows.runtime.prefect.failures import publish_run_failure, publish_run_success
 from flows.runtime.prefect.form_input import read_form_options
 from flows.runtime.prefect.interruption import build_interruption_hooks
 from flows.runtime.prefect.logs import RESULT_LOGGER_NAME, quiet_engine_logs, write_run_log
@@ -182,6 +182,9 @@ def _run_unless_skipped(run: Callable[[], Report], *, has_caller: bool) -> State
         report = run()
     except ApprovalNeeded:
         raise
+    except RunNotNeeded as reason:
+        write_run_log(RESULT_LOGGER_NAME, logging.INFO, str(reason))
+        return Completed(name=SKIPPED_STATE, message=str(reason))
     except Exception as error:
         if deployed_run := _get_deployed_run():
             publish_run_failure(deployed_run, error)
@@ -191,6 +194,8 @@ def _run_unless_skipped(run: Callable[[], Report], *, has_caller: bool) -> State
         write_run_log(RESULT_LOGGER_NAME, logging.ERROR, _format_result(blocks))
         message = format_state_message(blocks, failed=True)
         return Failed(name=STATE_NAMES_BY_EXIT_CODE[error.exit_code], message=message, data=error)
+    if deployed_run := _get_deployed_run():
+        publish_run_success(deployed_run)
     blocks = current_run().format_messages_in(report.render())
     write_run_log(RESULT_LOGGER_NAME, logging.INFO, _format_result(blocks))
     if report.is_degraded:

@@ -17,7 +17,10 @@ import httpx
 from prefect.client.orchestration import SyncPrefectClient, get_client
 from prefect.client.schemas.filters import FlowRunFilter
 from prefect.client.schemas.objects import FlowRun
+from prefect.exceptions import PrefectException
 
+from flows.declarations.backups import ContinuousBackup
+from flows.runtime.prefect.crashes import publish_end_of_crashes
 from tasks.base.run import current_run
 from tasks.machines.parallel import start_in_daemon_thread
 
@@ -27,13 +30,16 @@ RECORDER_SILENCE = timedelta(minutes=4)
 SUPERSEDED_STATE = "Superseded"
 #: Tag of the run that `serve` or `deploy` starts with a new schedule. Like a successor, it has no living predecessor.
 FIRST_RECORDER_TAG = "first-recorder"
+#: Tag of the checks that the watcher starts, and of the repairs that checks start.
+SERVICE_TAG = "started-by-service"
 #: Seconds between two looks for a newer run.
 _POLL_SECONDS = 20.0
 
 
 def is_unattended(run: FlowRun) -> bool:
-    """Whether a schedule or an automation has started a run, so that nobody waits for its result."""
-    return run.auto_scheduled or (run.created_by is not None and run.created_by.type == "AUTOMATION")
+    """Whether a schedule, an automation or the service has started a run, so that nobody waits for its result."""
+    is_by_automation = run.created_by is not None and run.created_by.type == "AUTOMATION"
+    return run.auto_scheduled or is_by_automation or SERVICE_TAG in run.tags
 
 
 def successor_skip_reason(client: SyncPrefectClient, run: FlowRun) -> str:
@@ -61,6 +67,8 @@ def yield_to_newer_recorder(run: FlowRun) -> Iterator[None]:
         earlier_ids = set[UUID]()
         # The different settings create a separate client: threads must not share the one in the run's context.
         with get_client(sync_client=True, httpx_settings={"timeout": _POLL_SECONDS}) as client:
+            with suppress(httpx.HTTPError, PrefectException):
+                publish_end_of_crashes(client, run, ContinuousBackup.flow.name)
             while run.start_time and not ended.wait(_POLL_SECONDS):
                 with suppress(httpx.HTTPError):
                     newer_runs = _list_unattended_runs(client, run, run.start_time)

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any, TypeVar
-from uuid import UUID
+from uuid import UUID, uuid4
 
 import httpx
 from prefect.client.orchestration import SyncPrefectClient, get_client
@@ -26,6 +26,7 @@ from prefect.settings import get_current_settings
 from flows.declarations.options import SHARED_DEPLOYMENT_TAG
 from flows.runtime.prefect.advice import DeployedCluster
 from flows.runtime.prefect.graph import TaskGraph
+from flows.runtime.prefect.incidents import apply_check_results
 from flows.runtime.prefect.links import OVERVIEW_PAGE_TITLE, format_ui_link
 from flows.runtime.prefect.logs import STEP_LOGGER_NAME, write_run_log
 from flows.runtime.prefect.overview import (
@@ -38,6 +39,7 @@ from flows.runtime.prefect.overview import (
 from flows.runtime.prefect.recorders import is_unattended
 from flows.runtime.prefect.snapshot_list import update_snapshots
 from tasks.base.messages import Wording
+from tasks.base.output.incidents import CheckResults
 from tasks.base.output.overview_line import LinePart, LineSubject
 from tasks.base.output.plain import format_plain
 from tasks.base.output.progress import (
@@ -148,6 +150,13 @@ class PrefectRun(Run):
             emit_event(event=event, resource=dict(resource), payload=dict(payload))
         except Exception as error:  # noqa: BLE001 - an event must never fail the run
             emit("warning", f"the event could not be sent ({type(error).__name__}: {error})")
+
+    def report_checks(self, results: CheckResults) -> None:
+        """Send the results as the artifacts are sent: in order, and again until the API is available."""
+        outbox = ArtifactOutbox() if self._ended.is_set() else self._outbox
+        outbox.add_request(f"incidents {uuid4()}", lambda client: apply_check_results(client, results, self.url))
+        if outbox is not self._outbox:
+            outbox.close(wait=self.deployed)
 
     def find_last_event(self, event: str, resource: Mapping[str, str]) -> str:
         """Ask the API. If that fails, return this run's id: a repeated message is better than a missing one."""

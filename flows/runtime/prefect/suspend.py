@@ -25,10 +25,13 @@ from prefect.states import Paused
 from pydantic import Field, create_model
 
 from flows.runtime.approval_model import Approval, ApprovalNeeded
+from flows.runtime.prefect.incidents import send_message_event
 from flows.runtime.prefect.run import API_RETRY_SECONDS, describe_overview_page
 from flows.runtime.prefect.schedules import format_late_start
 from tasks.base.output.artifacts import artifact_key, format_artifact
-from tasks.base.output.blocks import Notes, Text
+from tasks.base.output.blocks import Block, Notes, Text
+from tasks.base.output.events import build_message_payload
+from tasks.base.output.incidents import IncidentKey, IncidentKind
 from tasks.base.output.markdown import escape_markdown
 from tasks.base.output.plain import format_state_message
 from tasks.base.output.progress import emit
@@ -69,11 +72,20 @@ def suspend_until_approved(needed: ApprovalNeeded) -> NoReturn:
         try:
             with get_client(sync_client=True) as client:
                 state = _suspended(client, needed, deadline)
+                if state and state.name == AWAITING_APPROVAL_STATE:
+                    _send_notice(client, needed.plan, str(state.message))
         except httpx.HTTPError:
             state = None
         if state is not None:
             break
     raise Pause(state=state)
+
+
+def _send_notice(client: SyncPrefectClient, plan: Plan, text: str) -> None:
+    """Prefect's own event about the state does not name the cluster, whose receivers are to get the message."""
+    kind = IncidentKind("An etcd-flows run is waiting for approval", "", "critical")
+    payload = build_message_payload(plan.cluster, IncidentKey("notice", plan.flow), kind, text)
+    send_message_event(client, "notice", plan.cluster, kind.severity, payload)
 
 
 def _suspended(client: SyncPrefectClient, needed: ApprovalNeeded, deadline: datetime) -> State[Any] | None:
@@ -155,6 +167,8 @@ def format_approval_dialog(plan: Plan, why_again: str, requested_by: str = "") -
         parts.append(f"**{escape_markdown(why_again)}**\n")
     if plan.summary:  # the dialog's own title names the run, and with it the cluster
         parts.append(format_artifact([plan.summary.lines]))
+    else:
+        parts.append(format_artifact(_render_phases(plan)))
     title = f"Read {plural(len(plan.notes), 'note')} before you approve" if plan.notes else "Details"
     artifact = artifact_key(f"{plan.flow}-plan", plan.cluster)
     # A note may quote keys, which any client of the cluster can choose.
@@ -174,8 +188,16 @@ def format_approval_message(plan: Plan, deadline: datetime, run_url: str) -> str
         run_url: The page of the run; empty if it is unknown.
     """
     notes = Notes([to_single_line(note) for note in plan.notes], label="note")
-    blocks = [*render_plan_cost(plan), notes, Text(_describe_how_to_approve(deadline, run_url))]
+    blocks = [*render_plan_cost(plan), *_render_phases(plan), notes, Text(_describe_how_to_approve(deadline, run_url))]
     return format_state_message(blocks, failed=False)
+
+
+def _render_phases(plan: Plan) -> list[Block]:
+    """What a plan without a summary does, in one line."""
+    if plan.summary:
+        return []
+    phases = "; ".join(phase.name for phase in plan.phases)
+    return [Text(f"{plan.cluster}: {plan.flow} on {', '.join(plan.hosts)} will: {phases}")]
 
 
 def _describe_how_to_approve(deadline: datetime, run_url: str) -> str:

@@ -1,15 +1,17 @@
-"""Events that flows send to Prefect, for automations."""
+"""Events that flows send to Prefect, for automations, and the faults that open incidents."""
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
+import re
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Literal
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Command, Message, Wording
+from tasks.base.output.incidents import CheckResults, Fault, IncidentKey, IncidentKind, Severity
 from tasks.base.run import current_run
-from tasks.errors import EtcdFlowsError
+from tasks.errors import EtcdFlowsError, LockHeld, StoreError
 
 #: Prefix of the names of our events and of their resources.
 EVENT_NAME_PREFIX = "etcd-flows."
@@ -34,6 +36,9 @@ EventName = Literal[
     "schedule.paused",
     "cluster.healthy",
     "cluster.unhealthy",
+    "incident.opened",
+    "incident.resolved",
+    "notice",
 ]
 
 
@@ -55,8 +60,9 @@ _OPENED = (
 _RESTORE = "restore (its id), snapshot, requested_by, reason (both as given, not verified)"
 
 
-#: Payload of all events in :data:`RECOVERY_BY_FAULT`.
+#: Payload of all events about a fault.
 _FAULT = "why, next (what to do)"
+_MESSAGE = "title, text, about (the cluster, and the subject if there is one), fault (the title at the start)"
 
 
 #: Events for automations, by their names without :data:`EVENT_NAME_PREFIX`: when they are sent, and their payload.
@@ -106,27 +112,70 @@ EVENT_DESCRIPTIONS: Mapping[EventName, tuple[str, str]] = {
         "a check found an error, or a promise that is broken or unknown; or it could not run",
         f"{_FAULT}; errors, diagnosis, advice (state of the cluster, and the next steps), promises",
     ),
+    "incident.opened": ("a check fails for the first time, for another cause, or still after a day", _MESSAGE),
+    "incident.resolved": ("the check of an open incident has passed", _MESSAGE),
+    "notice": ("a plan waits for approval", _MESSAGE),
 }
 
 
-#: Events about faults that can last, each with the event that shows its end, if there is one.
-RECOVERY_BY_FAULT: Mapping[EventName, EventName | None] = {
-    "snapshot.failed": "snapshot.completed",
-    "changes.late": "cluster.healthy",
-    "changes.replaced": None,
-    "keys.lost": None,
-    "drill.failed": "drill.completed",
-    "verification.failed": "verification.completed",
-    "run.failed": None,
-    "cluster.unhealthy": "cluster.healthy",
+#: The events about faults, each with the messages about its incidents.
+INCIDENT_KINDS: Mapping[EventName, IncidentKind] = {
+    "snapshot.failed": IncidentKind("An etcd backup failed", "An etcd backup works again"),
+    "changes.late": IncidentKind(
+        "Changes to an etcd cluster's data are not being stored", "Changes to an etcd cluster's data are stored again"
+    ),
+    "changes.replaced": IncidentKind(
+        "An etcd cluster lacks changes that its backups have", "An etcd cluster matches its backups again", "critical"
+    ),
+    "keys.lost": IncidentKind(
+        "Many keys of an etcd cluster were deleted", "The deleted keys need no more attention", "critical"
+    ),
+    "drill.failed": IncidentKind("A restore drill failed", "A restore drill has passed again"),
+    "verification.failed": IncidentKind(
+        "A stored etcd backup failed verification", "The stored etcd backups have passed verification again"
+    ),
+    "restore.failed": IncidentKind("An etcd restore failed", "An etcd restore is complete", "critical"),
+    "restore.interrupted": IncidentKind("An etcd restore was interrupted", "An etcd restore is complete", "critical"),
+    "run.failed": IncidentKind("A scheduled run of etcd-flows failed", "A scheduled run of etcd-flows works again"),
+    "cluster.unhealthy": IncidentKind("An etcd cluster is unhealthy", "A fault of an etcd cluster has ended"),
 }
-#: Label of their resource. It stays the same while a fault lasts, so that automations don't repeat their message.
+#: The incident of a cluster that serves nobody, or of which no member responds.
+QUORUM_INCIDENT = IncidentKey("cluster.unhealthy", "quorum")
+#: Label of the resource of an event about a fault. It stays the same while the fault lasts.
 INCIDENT_LABEL = "etcd-flows.incident"
+#: Label of the resource of an event with a message.
+SEVERITY_LABEL = "etcd-flows.severity"
 
 
 def publish_event(event: EventName, cluster_name: str, payload: Mapping[str, Any]) -> None:
     """Send one of :data:`EVENT_DESCRIPTIONS` to Prefect. It must not contain a secret."""
-    current_run().send(f"{EVENT_NAME_PREFIX}{event}", _describe_resource(cluster_name), _format_messages(payload))
+    current_run().send(f"{EVENT_NAME_PREFIX}{event}", describe_resource(cluster_name), _format_messages(payload))
+
+
+def make_fault(
+    event: EventName,
+    why: Wording,
+    next_step: Wording,
+    *,
+    check: str = "",
+    subject: str = "",
+    cause: str = "",
+    state: Wording | None = None,
+    severity: Severity | None = None,
+    symptom_of: Collection[tuple[str, ...]] = (),
+) -> Fault:
+    """Return a fault of one of :data:`INCIDENT_KINDS`; see :class:`Fault` and :class:`IncidentKey`.
+
+    Args:
+        cause: Tells this fault from others of the same check and subject; so it must have no age, and no id of a run.
+        state: What the fault has left behind.
+        severity: None for that of its kind.
+    """
+    format_message, kind = current_run().format_message, INCIDENT_KINDS[event]
+    lines = [f"State: {format_message(state)}"] if state else []
+    advice = "\n".join([*lines, f"What to do: {format_message(next_step)}"])
+    kind = kind._replace(severity=severity or kind.severity)
+    return Fault(IncidentKey(event, check, subject), kind, format_message(why), advice, _digest(cause), symptom_of)
 
 
 def publish_fault(
@@ -135,34 +184,90 @@ def publish_fault(
     why: Wording,
     next_step: Wording,
     *,
-    cause: str,
+    results: CheckResults | None = None,
+    cause: str = "",
     details: Mapping[str, Any] | None = None,
 ) -> None:
-    """Send one of :data:`RECOVERY_BY_FAULT`.
+    """Send the event about a fault, and open its incidents.
 
     Args:
-        cause: Tells this fault from others with the same event; so it must have no age, and no id of a run.
+        results: The checks that have failed and passed; None for one fault, with these texts and this ``cause``.
         details: The rest of the payload.
     """
-    run, resource, recovery = current_run(), _describe_resource(cluster_name), RECOVERY_BY_FAULT[event]
-    last_recovery = run.find_last_event(f"{EVENT_NAME_PREFIX}{recovery}", resource) if recovery else ""
-    resource[INCIDENT_LABEL] = hashlib.sha256(f"{last_recovery} {cause}".encode()).hexdigest()[:16]
-    payload = {"why": why, "next": next_step, **(details or {})}
+    run, payload = current_run(), {"why": why, "next": next_step, **(details or {})}
+    if results is None:
+        results = CheckResults(
+            cluster_name, [make_fault(event, why, next_step, cause=cause, state=payload.get("state"))]
+        )
+    label = _digest(repr(sorted((fault.key, fault.cause) for fault in results.faults)))
+    resource = {**describe_resource(cluster_name), INCIDENT_LABEL: label}
     run.send(f"{EVENT_NAME_PREFIX}{event}", resource, _format_messages(payload))
+    run.report_checks(results)
     run.has_told_fault = True
 
 
 def publish_error(
     event: EventName, cluster: Cluster, error: EtcdFlowsError, details: Mapping[str, Any] | None = None
 ) -> None:
-    """As :func:`publish_fault`, for the error that ends a run."""
+    """As :func:`publish_fault`, for the error that ends a run, unless it has only met another run of ours."""
+    if isinstance(error, LockHeld):
+        return
     next_step = error.remedy or Command("check-cluster", cluster=cluster)
-    cause = f"{type(error).__name__} {error.host}"
-    publish_fault(event, cluster.name, error.summary, next_step, cause=cause, details=details)
+    needs_members = event == "snapshot.failed" and not any(isinstance(cause, StoreError) for cause in _walk(error))
+    symptom_of = [QUORUM_INCIDENT] if needs_members else []
+    fault = make_fault(event, error.summary, next_step, check="run", cause=describe_cause(error), symptom_of=symptom_of)
+    publish_fault(
+        event, cluster.name, error.summary, next_step, results=CheckResults(cluster.name, [fault]), details=details
+    )
 
 
-def _describe_resource(cluster_name: str) -> dict[str, str]:
-    return {"prefect.resource.id": f"{EVENT_NAME_PREFIX}cluster.{cluster_name}", "prefect.resource.name": cluster_name}
+def publish_passed(cluster_name: str, *passed: tuple[str, ...]) -> None:
+    """Resolve the incidents of checks that have passed; see :class:`CheckResults`."""
+    current_run().report_checks(CheckResults(cluster_name, passed=passed))
+
+
+def awaits_first_backup(cluster: Cluster) -> bool:
+    """Whether backups have a schedule, and Prefect knows of none yet. `backup missed` reports a late one."""
+    event, snapshots = f"{EVENT_NAME_PREFIX}snapshot.completed", cluster.snapshots
+    is_scheduled = bool(snapshots.schedule and snapshots.stores)
+    return is_scheduled and not current_run().find_last_event(event, describe_resource(cluster.name))
+
+
+def describe_cause(error: EtcdFlowsError) -> str:
+    """Return what tells an error from another fault, and stays the same from run to run.
+
+    Stores have few classes of errors, so their texts count, without the words that have a digit, such as ids.
+    """
+    texts = {re.sub(r"\S*\d\S*", "", str(cause.message)) for cause in _walk(error) if isinstance(cause, StoreError)}
+    return " ".join([type(error).__name__, error.host or "", *sorted(texts)])
+
+
+def _walk(error: EtcdFlowsError) -> Iterator[EtcdFlowsError]:
+    yield error
+    for cause in error.causes:
+        yield from _walk(cause)
+
+
+def build_message_payload(
+    cluster_name: str, key: IncidentKey, kind: IncidentKind, text: str, *, is_end: bool = False
+) -> dict[str, str]:
+    """Return the payload of an event with a message. ``fault`` and ``about`` together identify the incident."""
+    subject = " ".join(filter(None, (key.check, key.subject)))
+    about = f"{cluster_name}, {subject}" if subject else cluster_name
+    return {"title": kind.end_title if is_end else kind.title, "text": text, "about": about, "fault": kind.title}
+
+
+def describe_resource(cluster_name: str, severity: Severity | None = None) -> dict[str, str]:
+    """Return the resource of an event about a cluster."""
+    labels = {
+        "prefect.resource.id": f"{EVENT_NAME_PREFIX}cluster.{cluster_name}",
+        "prefect.resource.name": cluster_name,
+    }
+    return {**labels, SEVERITY_LABEL: severity} if severity else labels
+
+
+def _digest(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
 def _format_messages(value: Any) -> Any:

@@ -23,7 +23,8 @@ from tasks.base.config.load import load_cluster
 from tasks.base.local.state_dir import cluster_state_dir, hold_local_command_lock
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.artifacts import publish_blocks
-from tasks.base.output.events import publish_fault
+from tasks.base.output.events import QUORUM_INCIDENT, make_fault, publish_fault, publish_passed
+from tasks.base.output.incidents import CheckResults
 from tasks.base.output.progress import emit
 from tasks.base.output.units import plural
 from tasks.base.run import current_run, task
@@ -135,6 +136,7 @@ class ChangeRecorder:
         self._compacted_point: ResumePoint | None = None
         self._published_at = -REPORT_INTERVAL_SECONDS  # artifact and metrics, by the monotonic clock
         self._reported_late_since = 0.0
+        self._may_have_incident = True  # also from an earlier run
         self._metrics_update: Future[Wording] | None = None
         self._auth_snapshots = AuthSnapshots(self._add_auth_snapshot)
 
@@ -176,12 +178,12 @@ class ChangeRecorder:
                 self._record_failure(gap)
                 if isinstance(error, RestoredExternally):
                     next_step = Command("check-cluster", cluster=self.cluster)
-                    publish_fault("changes.replaced", self.cluster.name, gap, next_step, cause=str(gap))
+                    publish_fault("changes.replaced", self.cluster.name, gap, next_step)
             except InputError as error:
-                self._publish_late_event(_describe_with_remedy(error))
+                self._publish_late_event(error.message, error.remedy)
                 raise
             except EtcdFlowsError as error:
-                self._record_failure(_describe_with_remedy(error))
+                self._record_failure(_describe_with_remedy(error), error)
                 time.sleep(_RETRY_PAUSE_SECONDS)
         self.status.is_superseded = current_run().superseded.is_set()
         self._auth_snapshots.finish()
@@ -302,13 +304,18 @@ class ChangeRecorder:
         if len(errors) < len(self.cluster.snapshots.stores):
             status.stored_until, status.revision = segment.complete_until, segment.until
             self._base_snapshot_id, self.lineage = "", segment.lineage
+            if self._may_have_incident:
+                self._may_have_incident = False
+                publish_passed(self.cluster.name, ("changes.late",))
         else:
             reason = Message("no store has all changes: ", next(iter(status.incomplete_stores.values())))
-            if writer.has_backlog:  # the stores work; they only have to get earlier changes first
-                self._publish_if_late(reason, BACKLOG_LATE_SECONDS)
-            else:
+            if not writer.has_backlog:  # otherwise the stores work; they only have to get earlier changes first
                 emit("warning", Message(reason, "; trying again"))
-                self._publish_if_late(reason, CHANGES_LATE_SECONDS)
+            error, limit = (
+                next(iter(errors.values())),
+                BACKLOG_LATE_SECONDS if writer.has_backlog else CHANGES_LATE_SECONDS,
+            )
+            self._publish_if_late(Message("no store has all changes: ", error.message), limit, error.remedy)
         status.change_count += len(segment.records)
         status.segment_count += 1
         if time.monotonic() - self._published_at >= REPORT_INTERVAL_SECONDS:
@@ -384,27 +391,28 @@ class ChangeRecorder:
             block_ended.set()
             thread.join()
 
-    def _record_failure(self, reason: Wording) -> None:
+    def _record_failure(self, reason: Wording, error: EtcdFlowsError | None = None) -> None:
         self.status.last_error = reason
         emit("warning", Message(reason, "; trying again"))
-        self._publish_if_late(reason, CHANGES_LATE_SECONDS)
+        self._publish_if_late(error.message if error else reason, CHANGES_LATE_SECONDS, error.remedy if error else None)
 
-    def _publish_if_late(self, reason: Wording, limit_seconds: float) -> None:
+    def _publish_if_late(self, reason: Wording, limit_seconds: float, remedy: Wording | None) -> None:
         """Publish the event if nothing was stored for so long. A short interruption, such as a restore, has none."""
         if time.time() - (self.status.stored_until or self._started_at) > limit_seconds:
-            self._publish_late_event(reason)
+            self._publish_late_event(reason, remedy)
 
-    def _publish_late_event(self, reason: Wording) -> None:
+    def _publish_late_event(self, reason: Wording, remedy: Wording | None) -> None:
         """Publish ``changes.late``, once per interruption."""
         late_since = self.status.stored_until or self._started_at
         if self._reported_late_since == late_since:
             return
-        self._reported_late_since = late_since
+        self._reported_late_since, self._may_have_incident = late_since, True
         until = (
             datetime.fromtimestamp(late_since, UTC).isoformat(timespec="seconds") if self.status.stored_until else ""
         )
-        next_step = Command("check-cluster", cluster=self.cluster)
-        publish_fault("changes.late", self.cluster.name, reason, next_step, cause="", details={"until": until})
+        name, next_step = self.cluster.name, remedy or Command("check-cluster", cluster=self.cluster)
+        results = CheckResults(name, [make_fault("changes.late", reason, next_step, symptom_of=[QUORUM_INCIDENT])])
+        publish_fault("changes.late", name, reason, next_step, results=results, details={"until": until})
 
 
 def _segment_interval(cluster: Cluster) -> float:

@@ -21,10 +21,10 @@ from tasks.base.config.release import ReleaseSpec
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.artifacts import publish_blocks
 from tasks.base.output.blocks import Notes, Table
-from tasks.base.output.events import publish_error, publish_event, publish_fault
+from tasks.base.output.events import awaits_first_backup, publish_error, publish_event, publish_fault, publish_passed
 from tasks.base.output.progress import emit, report_phase
 from tasks.base.output.units import format_duration, format_size, format_time
-from tasks.base.run import is_mistake_in_form, task
+from tasks.base.run import current_run, is_mistake_in_form, task
 from tasks.data.copies.latest import find_snapshot
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry, SnapshotRepository
 from tasks.data.snapshots.download.fetch import download_snapshot
@@ -312,7 +312,9 @@ def publish_drill_errors(cluster: Cluster) -> Iterator[None]:
     try:
         yield
     except EtcdFlowsError as error:
-        if not is_mistake_in_form(error):
+        if isinstance(error, InputError) and current_run().deployed and awaits_first_backup(cluster):
+            current_run().has_told_fault = True  # there is nothing to restore yet, which is no fault
+        elif not is_mistake_in_form(error):
             publish_error("drill.failed", cluster, error)
             publish_metrics(cluster, run_result_metrics("drill", datetime.now(UTC), None))
         raise
@@ -340,8 +342,10 @@ def publish_drill_result(
     payload = {"snapshot": outcome.snapshot, "seconds": round(outcome.seconds, 1)}
     if outcome.damage:
         why = Message(f"snapshot {outcome.snapshot} can't be restored: ", outcome.damage)
-        next_step = Command("check-cluster", cluster=cluster)
+        backup, drill = Command("snapshot-backup", cluster=cluster), Command("restore-drill", cluster=cluster)
+        next_step = Message("take a new backup with ", backup.in_backticks, ", and restore that: ", drill)
         publish_fault("drill.failed", cluster.name, why, next_step, cause=outcome.snapshot, details=payload)
     else:
         publish_event("drill.completed", cluster.name, payload)
+        publish_passed(cluster.name, ("drill.failed",))
     return metrics_error

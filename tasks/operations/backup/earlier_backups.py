@@ -69,7 +69,7 @@ def compare_new_backup(
     missing_data, given_up = compare_backup_with_earlier_ones(survey, manifest.id, read_hash, read_revision)
     if missing_data:
         next_step = Command("check-cluster", cluster=cluster)
-        publish_fault("changes.replaced", cluster.name, missing_data, next_step, cause=manifest.etcd_cluster_id)
+        publish_fault("changes.replaced", cluster.name, missing_data, next_step)
 
     if lost_keys := find_newly_lost_keys(survey.catalogs, manifest):
         entries = (entry for catalog in survey.catalogs for entry in catalog.entries)

@@ -12,7 +12,15 @@ from typing import NamedTuple, Self
 from tasks.base.config.cluster import Cluster
 from tasks.base.local.state_dir import cluster_state_dir, hold_local_command_lock
 from tasks.base.messages import Command, Message, Wording, join_messages
-from tasks.base.output.events import publish_error, publish_event, publish_fault
+from tasks.base.output.events import (
+    describe_cause,
+    make_fault,
+    publish_error,
+    publish_event,
+    publish_fault,
+    publish_passed,
+)
+from tasks.base.output.incidents import CheckResults, Fault
 from tasks.base.output.progress import report_phase
 from tasks.base.polling import poll_for
 from tasks.base.run import current_run, is_mistake_in_form, task
@@ -105,7 +113,7 @@ class BackupPublisher:
 def _publish_result(backup: Backup, seconds: float) -> Wording:
     cluster, manifest = backup.cluster, backup.snapshot.manifest
     metrics = run_result_metrics("backup", datetime.now(UTC), None if backup.has_failed else seconds)
-    metrics_error = publish_metrics(cluster, metrics, stores=backup.stores)
+    metrics_error = publish_metrics(cluster, metrics, stores=backup.stores, known_catalogs=backup.current_catalogs)
     payload = {
         "snapshot": manifest.id,
         "stores": sorted(backup.snapshot.manifests),
@@ -122,11 +130,34 @@ def _publish_result(backup: Backup, seconds: float) -> Wording:
             f"snapshot {manifest.id} is stored, but ", join_messages("; ", [*reasons, *backup.later_failures])
         )
         next_step = join_remedies(store_errors.values()) or Command("check-cluster", cluster=cluster)
-        cause = " ".join(sorted(store_errors))
-        publish_fault("snapshot.failed", cluster.name, why, next_step, cause=cause, details=payload)
+        passed = [
+            ("snapshot.failed", "run"),
+            *(("snapshot.failed", "store", name) for name in backup.snapshot.manifests),
+        ]
+        results = CheckResults(cluster.name, _list_faults(backup), [*passed, ("snapshot.failed", "later steps")])
+        publish_fault("snapshot.failed", cluster.name, why, next_step, results=results, details=payload)
     else:
         publish_event("snapshot.completed", cluster.name, payload)
+        publish_passed(cluster.name, ("snapshot.failed",))
     return metrics_error
+
+
+def _list_faults(backup: Backup) -> list[Fault]:
+    """One for each store that lacks a stored snapshot, and one for what has failed afterwards."""
+    stored, check = (
+        f"snapshot {backup.snapshot.manifest.id} is stored, but ",
+        Command("check-cluster", cluster=backup.cluster),
+    )
+    faults = []
+    for name, error in backup.snapshot.failed.items():
+        why, cause = Message(f"{stored}{name} lacks it: ", error.message), describe_cause(error)
+        faults.append(
+            make_fault("snapshot.failed", why, error.remedy or check, check="store", subject=name, cause=cause)
+        )
+    if backup.later_failures:
+        why = Message(stored, join_messages("; ", backup.later_failures))
+        faults.append(make_fault("snapshot.failed", why, check, check="later steps"))
+    return faults
 
 
 @task("rank-members")

@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from tasks.base.config.cluster import Cluster
 from tasks.base.findings import Finding
 from tasks.base.messages import Command, Message, Wording, join_messages
-from tasks.base.output.events import publish_error, publish_event, publish_fault
+from tasks.base.output.events import describe_cause, publish_error, publish_event, publish_fault, publish_passed
 from tasks.base.output.progress import emit, report_phase
 from tasks.base.output.units import format_size, plural
 from tasks.base.run import is_mistake_in_form, task
@@ -264,8 +264,8 @@ def publish_verification_errors(cluster: Cluster, *, plan_only: bool) -> Iterato
         raise
 
 
-def publish_verification_event(cluster: Cluster, verification: VerificationRun) -> None:
-    """Publish the event with the result of a run."""
+def publish_verification_event(cluster: Cluster, verification: VerificationRun, *, is_partial: bool = False) -> None:
+    """Publish the event with the result of a run. One for only some snapshots or stores ends no incident."""
     failures: list[Wording] = [
         Message(f"{copy.name}: ", copy.summary) for copy in verification.copies if copy.has_failed
     ]
@@ -279,8 +279,16 @@ def publish_verification_event(cluster: Cluster, verification: VerificationRun) 
     }
     if not verification.has_failed:
         publish_event("verification.completed", cluster.name, payload)
+        if not is_partial:
+            publish_passed(cluster.name, ("verification.failed",))
         return
     reasons = [*damage, *(Message(f"{name}: ", error.message) for name, error in verification.store_errors.items())]
     why = join_messages("; ", reasons) or "this machine has no key for the newest backup"
-    next_step = join_remedies(verification.store_errors.values()) or Command("check-cluster", cluster=cluster)
-    publish_fault("verification.failed", cluster.name, why, next_step, cause=str(why), details=payload)
+    remedies = [join_remedies(verification.store_errors.values()), *(item.remedy for item in verification.known_damage)]
+    next_step = next(filter(None, remedies), Command("check-cluster", cluster=cluster))
+    # Damage is known from its first run on, which words it differently.
+    causes = [
+        *(str(item.text) for item in verification.known_damage),
+        *map(describe_cause, verification.store_errors.values()),
+    ]
+    publish_fault("verification.failed", cluster.name, why, next_step, cause=" ".join(causes), details=payload)

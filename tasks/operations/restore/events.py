@@ -6,7 +6,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
 
-from tasks.base.output.events import publish_event
+from tasks.base.messages import Command
+from tasks.base.output.events import publish_event, publish_fault, publish_passed
+from tasks.base.run import current_run
 from tasks.errors import EtcdFlowsError
 from tasks.machines.plans.model import RunContext
 from tasks.operations.monitoring.flow_metrics import restore_result_metrics
@@ -21,8 +23,9 @@ def publish_start_and_failure(restore: Restore, context: RunContext) -> Iterator
     try:
         yield
     except EtcdFlowsError as error:
-        failure = {"why": error.summary, "state": error.state, "next": error.remedy}
-        publish_event("restore.failed", restore.cluster.name, {**_event_payload(restore), **failure})
+        cluster, details = restore.cluster, {**_event_payload(restore), "state": error.state}
+        remedy = error.remedy or Command("check-cluster", cluster=cluster)
+        publish_fault("restore.failed", cluster.name, error.summary, remedy, cause=current_run().id, details=details)
         _publish_outage_metrics(restore, context, succeeded=False)
         raise
 
@@ -31,6 +34,7 @@ def publish_completion(restore: Restore, context: RunContext) -> None:
     """Send ``restore.completed``, and publish how long the outage took."""
     seconds = restore.measure_outage(context.outcome, Milestone.WRITABLE)
     publish_event("restore.completed", restore.cluster.name, {**_event_payload(restore), "seconds": seconds})
+    publish_passed(restore.cluster.name, ("restore.failed",), ("restore.interrupted",))
     _publish_outage_metrics(restore, context, succeeded=True)
 
 

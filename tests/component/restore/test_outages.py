@@ -27,7 +27,8 @@ OUTAGE = 60
 SHORT_CRASH_TIMEOUT = """
 from datetime import timedelta
 from prefect.client.orchestration import get_client
-from deployments.server.automations import build_automation_specs, crash_automations, register_automations
+from deployments.server.automations import build_automation_specs, crash_automations
+from deployments.server.notifications import register_automations
 specs = {spec.name: spec for spec in (*build_automation_specs({}), *crash_automations(timedelta(seconds=45)))}
 with get_client(sync_client=True) as client:
     register_automations(client, tuple(specs.values()), "custom-webhook/on-call")

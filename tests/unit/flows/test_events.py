@@ -1,4 +1,4 @@
-"""Events: each is declared, documented and really sent; those about failures have an automation."""
+"""Events: each is declared, documented and really sent; those about failures have messages."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from typing import get_args
 
 import pytest
 
-from deployments.server.automations import EVENT_NOTIFICATIONS
 from flows.declarations.backups import ContinuousBackup, SnapshotBackup, VerifySnapshots
 from flows.declarations.options import FlowOptions
 from flows.disaster_restore import plan_restore
@@ -18,7 +17,7 @@ from flows.runtime.check_results import publish_health
 from flows.runtime.cluster_flow import get_direct_flow
 from flows.verify_snapshots import verify_snapshots
 from tasks.base.findings import Finding
-from tasks.base.output.events import EVENT_DESCRIPTIONS, EVENT_NAME_PREFIX, EventName
+from tasks.base.output.events import EVENT_DESCRIPTIONS, INCIDENT_KINDS, EventName
 from tasks.errors import InputError
 from tasks.health.advice.evidence import Evidence
 from tasks.machines.plans.model import NoLock, Outcome, RunContext
@@ -73,13 +72,13 @@ def test_work_that_succeeds_sends_its_events(work: Callable[[Path], None], event
     assert run.events == events
 
 
-def test_each_event_about_a_failure_has_an_automation() -> None:
+def test_each_event_about_a_failure_has_its_messages() -> None:
     failures = {
-        f"{EVENT_NAME_PREFIX}{name}"
+        name
         for name in EVENT_DESCRIPTIONS
         if name.endswith((".failed", ".interrupted", ".unhealthy", ".late", ".replaced", ".lost"))
     }
-    assert {event for _, event, _, _ in EVENT_NOTIFICATIONS} == failures
+    assert INCIDENT_KINDS.keys() == failures
 
 
 STORE = "stores: [{name: local, directory: /srv/backups}]"

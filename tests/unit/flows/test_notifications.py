@@ -1,4 +1,4 @@
-"""Each notification reads only fields that its event has. Prefect's server would render a missing one as nothing."""
+"""Each fault opens an incident, and each notification reads only fields that its event has."""
 
 from __future__ import annotations
 
@@ -8,17 +8,21 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
+from urllib.parse import unquote
 from uuid import uuid4
 
 import pytest
 from jinja2 import StrictUndefined
 from prefect.client.schemas.objects import Flow, FlowRun
 from prefect.events import Event
+from prefect.events.actions import SendNotification
 from prefect.server.schemas.responses import FlowRunResponse
 from prefect.server.utilities.user_templates import UserTemplateEnvironment
 
-from deployments.server.automations import AutomationSpec, build_automation_specs
+from deployments.server.automations import build_automation_specs
+from deployments.server.notifications import Audience, build_automations
+from deployments.server.receivers import MessageStyle
 from flows.check_cluster import check_cluster
 from flows.continuous_backup import continuous_backup
 from flows.declarations.backups import DisasterRestore
@@ -31,7 +35,8 @@ from flows.snapshot_backup import snapshot_backup
 from flows.verify_snapshots import verify_snapshots
 from tasks.base.config.load import load_cluster
 from tasks.base.config.snapshots import SigningSettings
-from tasks.base.output.events import EVENT_NAME_PREFIX
+from tasks.base.output.events import INCIDENT_KINDS, EventName, build_message_payload, describe_resource
+from tasks.base.output.incidents import IncidentKey
 from tasks.data.snapshots.format.signing import ensure_signing_key
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import CommandFailed, EtcdFlowsError
@@ -107,34 +112,53 @@ EVENT_SOURCES: dict[str, EventSource] = {
 }
 
 
-def list_notifications() -> list[AutomationSpec]:
+@pytest.mark.parametrize("event", INCIDENT_KINDS)
+def test_each_fault_opens_an_incident_with_a_next_step(event: EventName, cluster_file: Path) -> None:
+    with RecordingRun() as run, suppress(EtcdFlowsError):
+        EVENT_SOURCES[event](cluster_file)
+    assert run.payloads[event]["why"]
+    fault = next(fault for results in run.check_results for fault in results.faults if fault.key.event == event)
+    assert fault.summary
+    assert fault.advice.partition("What to do: ")[2] not in ("", "None")
+
+
+def build_template_context() -> dict[str, Any]:
+    """What Prefect's server has for the templates when an automation is triggered."""
+    fields = {
+        "id": uuid4(),
+        "flow_id": uuid4(),
+        "name": "restore prod-a",
+        "parameters": {"cluster": "prod-a"},
+        "state": {"type": "CRASHED", "id": uuid4(), "message": "<!channel>"},
+    }
+    key, kind = IncidentKey("snapshot.failed", "store", "a/b"), INCIDENT_KINDS["snapshot.failed"]
+    payload = build_message_payload("prod-a", key, kind, "prod-a: <!channel>")
+    return {
+        "flow_run": FlowRunResponse.model_validate(fields),
+        "flow": Flow(name="disaster-restore", labels={}),
+        "event": Event.model_validate({"event": "any", "resource": describe_resource("prod-a"), "payload": payload}),
+    }
+
+
+@pytest.mark.parametrize("style", get_args(MessageStyle))
+def test_each_notification_reads_only_what_its_event_has(style: MessageStyle) -> None:
     cluster = make_cluster()
     cluster = replace(cluster, snapshots=cluster.snapshots.replace(schedule="0 * * * *"))
-    return [automation for automation in build_automation_specs({"prod-a": cluster}) if automation.subject]
-
-
-def build_template_context(automation: AutomationSpec, cluster_file: Path) -> dict[str, Any]:
-    """What Prefect's server has for the templates when the automation is triggered."""
-    if automation.trigger.after:  # it is triggered by the lack of an event
-        return {}
-    (event_name,) = automation.trigger.expect
-    if event_name.startswith("prefect.flow-run."):
-        fields = {
-            "id": uuid4(),
-            "flow_id": uuid4(),
-            "name": "restore prod-a",
-            "parameters": {"cluster": "prod-a"},
-            "state": {"type": "CRASHED", "id": uuid4()},
-        }
-        return {"flow_run": FlowRunResponse.model_validate(fields), "flow": Flow(name="disaster-restore", labels={})}
-    short_name = event_name.removeprefix(EVENT_NAME_PREFIX)
-    with RecordingRun() as run, suppress(EtcdFlowsError):
-        EVENT_SOURCES[short_name](cluster_file)
-    fields = {"event": event_name, "resource": run.resources[short_name], "payload": run.payloads[short_name]}
-    return {"event": Event.model_validate(fields)}
-
-
-@pytest.mark.parametrize("automation", list_notifications(), ids=lambda automation: automation.subject)
-def test_a_notification_reads_only_what_its_event_sends(automation: AutomationSpec, cluster_file: Path) -> None:
-    template = UserTemplateEnvironment(undefined=StrictUndefined).from_string(f"{automation.subject} {automation.body}")
-    assert "prod-a" in template.render(build_template_context(automation, cluster_file))
+    send, resolve, clusters = uuid4(), uuid4(), {"prod-a": "prod-a"}
+    audience = Audience(
+        name="a", pool="prod-a", style=style, is_critical_only=False, blocks=[send, resolve], clusters=clusters
+    )
+    environment, subjects = UserTemplateEnvironment(undefined=StrictUndefined), {send: set[str](), resolve: set[str]()}
+    for automation in build_automations(build_automation_specs({"prod-a": cluster}, "prod-a"), None, [audience]):
+        for action in (action for action in automation.actions if isinstance(action, SendNotification)):
+            subject, body = (
+                environment.from_string(text).render(build_template_context()) for text in (action.subject, action.body)
+            )
+            assert "prod-a" in subject
+            assert "prod-a" in body
+            assert style != "slack" or "<!channel>" not in body
+            subjects[action.block_document_id].add(subject)
+    if style in ("pagerduty", "opsgenie"):
+        assert {*map(unquote, subjects[resolve])} < subjects[send], "an end has the subject of its fault"
+    if style == "opsgenie":
+        assert not any("/" in subject for subject in subjects[resolve])

@@ -1,0 +1,290 @@
+"""Register our automations, each with those who get its messages.
+
+The block of ``--notify`` gets the messages about all clusters. A receiver gets those of the clusters whose files name
+it, through its own copies of the automations: Prefect compares each event with each automation, so these are per
+receiver, not per cluster. Their descriptions list the clusters, since the files of some may be on another machine.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+from uuid import UUID
+
+from prefect.blocks.abstract import NotificationBlock
+from prefect.client.orchestration import SyncPrefectClient
+from prefect.client.schemas.actions import BlockDocumentUpdate
+from prefect.events.actions import DoNothing, SendNotification
+from prefect.events.schemas.automations import AutomationCore, EventTrigger
+from prefect.events.schemas.events import ResourceSpecification
+from prefect.exceptions import ObjectNotFound
+from pydantic import BaseModel
+
+from deployments.server.automations import AUTOMATION_PREFIX, INCIDENT_AUTOMATIONS, AutomationSpec, select_tags
+from deployments.server.receivers import MessageStyle, build_receiver_blocks, list_notified_receivers
+from deployments.server.register import run_requests_in_parallel
+from deployments.server.registered import iter_all_pages
+from deployments.server.specs import RegistrationChange, diff_registrations
+from flows.declarations.options import SHARED_DEPLOYMENT_TAG
+from flows.runtime.prefect.blocks import read_secret_block
+from flows.runtime.prefect.overview import find_overview_page, format_overview_url, update_overview_page
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.monitoring import AlertReceiver
+from tasks.base.config.secrets import set_secret_block_reader
+from tasks.base.messages import Message
+from tasks.base.output.events import SEVERITY_LABEL, describe_resource
+from tasks.base.output.progress import emit
+from tasks.errors import InputError
+
+_DESCRIPTION = "made by etcd-flows"
+#: In a description, the audience follows this, as JSON.
+_AUDIENCE_MARK = " for "
+#: Separates the name of an automation from that of the receiver for which it is a copy.
+_COPY_MARK = " -> "
+#: Stands for a block that a plan would create.
+_NEW_BLOCK = UUID(int=0)
+
+
+class Audience(BaseModel):
+    """A receiver in Prefect.
+
+    Attributes:
+        name: Name of its block.
+        blocks: The ids of the block that sends, and of the one that ends an incident, if that is another one.
+        clusters: The names of its clusters, by those of their files.
+    """
+
+    name: str
+    pool: str
+    style: MessageStyle
+    is_critical_only: bool
+    blocks: list[UUID]
+    clusters: dict[str, str]
+
+    def gets(self, spec: AutomationSpec) -> bool:
+        """Whether it gets the message of an automation."""
+        is_own = spec.cluster in ("", *self.clusters) and spec.pool in ("", self.pool)
+        return bool(spec.subject) and is_own and (spec.is_critical or not self.is_critical_only)
+
+
+def register_automations(
+    client: SyncPrefectClient,
+    specs: Sequence[AutomationSpec],
+    notify: str,
+    *,
+    clusters: Mapping[str, Cluster] | None = None,
+    remove: Collection[str] = (),
+    pool: str = "",
+    plan_only: bool = False,
+) -> dict[str, RegistrationChange]:
+    """Update the server's automations, and the blocks of the receivers; returns the (planned) changes by name.
+
+    Args:
+        notify: Notification block, ``type/name`` as in `prefect block ls`. Empty keeps the current one; `none` ends it.
+        clusters: The clusters that are registered, by the names of their files. What others have is kept.
+        remove: Names of the files of clusters that are unregistered.
+        pool: The work pool of the clusters.
+
+    Raises:
+        InputError: The notification block does not exist.
+    """
+    clusters = clusters or {}
+    registered = {
+        existing.name: existing
+        for existing in iter_all_pages(client.read_automations)
+        if existing.name.startswith(AUTOMATION_PREFIX)
+    }
+    block = _find_notification_block(client, notify, plan_only) if notify else _get_current_block(registered.values())
+    previous = _list_audiences(registered.values())
+    audiences = _update_audiences(client, previous, clusters, remove, pool, plan_only)
+    link = format_overview_url(find_overview_page(client) or (None if plan_only else update_overview_page(client)))
+    desired = {automation.name: automation for automation in build_automations(specs, block, audiences, link)}
+    own_files = {*clusters, *remove}
+
+    def is_foreign(name: str) -> bool:
+        kind, _, owner = name.removeprefix(AUTOMATION_PREFIX).removesuffix(": resolved").partition(": ")
+        return kind == "no worker" or (kind == "backup missed" and owner not in own_files)
+
+    plan = diff_registrations(
+        {name: automation.description for name, automation in desired.items()},
+        {name: automation.description for name, automation in registered.items()},
+        is_foreign,
+    )
+
+    def apply_change(name: str) -> None:
+        if plan[name] == "remove":
+            client.delete_automation(registered[name].id)
+        elif plan[name] == "change":
+            # An automation that was disabled in the UI stays disabled.
+            update = desired[name].model_copy(update={"enabled": registered[name].enabled})
+            client.update_automation(registered[name].id, update)
+        else:
+            client.create_automation(desired[name])
+
+    if not plan_only:
+        run_requests_in_parallel([name for name, change in plan.items() if change != "keep"], apply_change)
+        for unused_block in _collect_blocks(previous) - _collect_blocks(audiences):
+            with suppress(ObjectNotFound):
+                client.delete_block_document(unused_block)
+    return plan
+
+
+def build_automations(
+    specs: Iterable[AutomationSpec], block: UUID | None, audiences: Sequence[Audience] = (), link: str = ""
+) -> Iterator[AutomationCore]:
+    """Yield the automations for Prefect's API.
+
+    Args:
+        block: That of ``--notify``.
+        link: URL of the overview page; empty if it is unknown.
+    """
+    for spec in specs:
+        body = f"{spec.body}\nAll clusters: {link}" if link else spec.body
+        actions: list[Any] = [*spec.actions]
+        if block and spec.subject:
+            actions.append(_build_action(block, spec.subject, body))
+        for audience in (audience for audience in audiences if audience.gets(spec)):
+            action = _build_receiver_action(audience, spec, body)
+            if spec.cluster or spec.pool:
+                actions.append(action)
+                continue
+            note = f"{_AUDIENCE_MARK}{audience.model_dump_json()}" if spec == INCIDENT_AUTOMATIONS[0] else ""
+            name = f"{spec.name}{_COPY_MARK}{audience.name.removeprefix('etcd-flows-')}"
+            yield _build_automation(name, _limit_trigger(spec, audience), [action], note)
+        yield _build_automation(spec.name, spec.trigger, actions)
+
+
+def _build_automation(name: str, trigger: EventTrigger, actions: list[Any], note: str = "") -> AutomationCore:
+    parts = [trigger.model_dump(), [action.model_dump() for action in actions]]
+    text = json.dumps(parts, default=lambda value: sorted(value) if isinstance(value, set) else str(value))
+    return AutomationCore(
+        name=name,
+        enabled=True,
+        description=f"{_DESCRIPTION}; version {hashlib.sha256(text.encode()).hexdigest()[:12]}{note}",
+        trigger=trigger,
+        actions=actions or [DoNothing(type="do-nothing")],
+    )
+
+
+def _build_action(block: UUID, subject: str, body: str) -> SendNotification:
+    return SendNotification(type="send-notification", block_document_id=block, subject=subject, body=body)
+
+
+def _build_receiver_action(audience: Audience, spec: AutomationSpec, body: str) -> SendNotification:
+    is_pager = audience.style in ("pagerduty", "opsgenie")
+    subject = spec.ends if is_pager and spec.ends else spec.subject
+    subject = f"{subject} ({spec.about})" if spec.about else subject
+    if audience.style == "slack":  # Slack would read <!channel> and links in what a host has reported
+        escape = "replace('&', '&amp;') | replace('<', '&lt;') | replace('>', '&gt;')"
+        body = f"{{% filter {escape} %}}*{subject}*\n{body}{{% endfilter %}}"
+    elif audience.style == "opsgenie" and spec.ends:  # it is a part of the URL
+        subject = f"{{% filter urlencode | replace('/', '%2F') %}}{subject}{{% endfilter %}}"
+    return _build_action(audience.blocks[-1 if spec.ends else 0], subject, body)
+
+
+def _limit_trigger(spec: AutomationSpec, audience: Audience) -> EventTrigger:
+    """The trigger for only the clusters of an audience. Prefect can't tell whose the run of a shared deployment is."""
+    trigger = spec.trigger
+    if spec in INCIDENT_AUTOMATIONS:
+        names = sorted({*audience.clusters, *audience.clusters.values()})  # a file that is invalid has no `name`
+        labels: dict[str, Any] = {"prefect.resource.id": [describe_resource(n)["prefect.resource.id"] for n in names]}
+        if audience.is_critical_only:
+            labels[SEVERITY_LABEL] = "critical"
+        return trigger.model_copy(update={"match": ResourceSpecification(labels)})
+    tags = ResourceSpecification(select_tags(*sorted(audience.clusters), SHARED_DEPLOYMENT_TAG))
+    related = trigger.match_related if isinstance(trigger.match_related, list) else []
+    return trigger.model_copy(update={"match_related": [*related, tags]})
+
+
+def _list_audiences(automations: Iterable[AutomationCore]) -> list[Audience]:
+    notes = (automation.description.partition(_AUDIENCE_MARK)[2] for automation in automations)
+    return [Audience.model_validate_json(note) for note in notes if note.startswith("{")]
+
+
+def _collect_blocks(audiences: Iterable[Audience]) -> set[UUID]:
+    return {block for audience in audiences for block in audience.blocks}
+
+
+def _update_audiences(
+    client: SyncPrefectClient,
+    previous: Iterable[Audience],
+    clusters: Mapping[str, Cluster],
+    remove: Collection[str],
+    pool: str,
+    plan_only: bool,
+) -> list[Audience]:
+    """Save the blocks of the clusters' receivers, and return the audiences of all clusters on the server."""
+    set_secret_block_reader(read_secret_block)
+    audiences = {audience.name: audience.model_copy(deep=True) for audience in previous}
+    for audience in audiences.values():
+        for file in (*clusters, *remove):
+            audience.clusters.pop(file, None)
+    files_by_receiver = dict[AlertReceiver, list[str]]()
+    for file, cluster in clusters.items():
+        for receiver in list_notified_receivers(cluster):
+            files_by_receiver.setdefault(receiver, []).append(file)
+    for receiver, files in files_by_receiver.items():
+        # The workers of another pool may have other secrets under the same references.
+        digest = hashlib.sha256(f"{pool} {receiver.model_dump()}".encode()).hexdigest()[:8]
+        name = f"etcd-flows-{receiver.name}-{digest}".lower().replace("_", "-").replace(".", "-")
+        try:
+            style, send, resolve = build_receiver_blocks(receiver)
+        except InputError as error:  # no reason to leave a cluster without backups
+            state = "keeps its previous secret" if name in audiences else "gets no messages from Prefect"
+            emit("warning", Message(f"the receiver {receiver.name} {state}: ", error.text))
+        else:
+            blocks = {name: send, f"{name}-resolve": resolve}
+            audiences[name] = Audience(
+                name=name,
+                pool=pool,
+                style=style,
+                is_critical_only=receiver.severity == "critical",
+                blocks=[_save_block(client, key, block, plan_only) for key, block in blocks.items() if block],
+                clusters=audiences[name].clusters if name in audiences else {},
+            )
+        if name in audiences:
+            names = audiences[name].clusters | {file: clusters[file].name for file in files}
+            audiences[name].clusters = dict(sorted(names.items()))
+    return [audiences[name] for name in sorted(audiences) if audiences[name].clusters]
+
+
+def _save_block(client: SyncPrefectClient, name: str, block: NotificationBlock, plan_only: bool) -> UUID:
+    if not plan_only:
+        return block.save(name, overwrite=True)  # type: ignore[return-value]  # it is synchronous outside of a loop
+    with suppress(ObjectNotFound):
+        return client.read_block_document_by_name(name, block.get_block_type_slug(), include_secrets=False).id
+    return _NEW_BLOCK
+
+
+def _get_current_block(automations: Iterable[AutomationCore]) -> UUID | None:
+    """Id of the block of ``--notify``; None if there is none."""
+    crash = next((item for item in automations if item.name == f"{AUTOMATION_PREFIX}run crashed"), None)
+    actions = crash.actions if crash else []
+    return next((action.block_document_id for action in actions if isinstance(action, SendNotification)), None)
+
+
+def _find_notification_block(client: SyncPrefectClient, notify: str, plan_only: bool) -> UUID | None:
+    if notify == "none":
+        return None
+    slug, slash, name = notify.partition("/")
+    missing = InputError(
+        f"there is no notification block {notify!r}",
+        state="notifications are sent as before",
+        remedy="create it in Prefect's UI, or use a name from `prefect block ls`, such as slack-webhook/on-call",
+    )
+    if not slash:
+        raise missing
+    try:
+        document = client.read_block_document_by_name(name, slug, include_secrets=False)
+    except ObjectNotFound as error:
+        raise missing from error
+    settings = json.dumps(document.data)
+    has_content = document.data.get("json_data") or document.data.get("form_data") or "{{" in settings
+    if slug == "custom-webhook" and not has_content and not plan_only:
+        content = {"json_data": {"subject": "{{subject}}", "body": "{{body}}"}, "form_data": None}
+        client.update_block_document(document.id, BlockDocumentUpdate(data=content, merge_existing_data=True))
+        emit("info", f"{notify} would have sent empty requests; it now sends JSON with `subject` and `body`")
+    return document.id

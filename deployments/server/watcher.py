@@ -1,0 +1,185 @@
+"""The watcher of ``serve``: it notices within minutes that a member is lost or back, and starts a check.
+
+One process asks each member of each cluster for its status. A run of a flow would cost seconds of CPU time for that.
+The check finds the cause, opens or resolves the incident, and prepares a repair.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections.abc import Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from functools import lru_cache
+from pathlib import Path
+from uuid import UUID
+
+import httpx
+from prefect.client.orchestration import SyncPrefectClient, get_client
+from prefect.client.schemas.filters import FlowRunFilter
+from prefect.exceptions import PrefectException
+
+from deployments.server.registered import RegisteredDeployment, read_registered_deployments
+from deployments.server.specs import DEFAULT_QUEUE
+from flows.declarations.clusters import CheckCluster
+from flows.runtime.load import load_cluster_with_keys
+from flows.runtime.prefect.incidents import read_incidents
+from flows.runtime.prefect.pauses import read_pause_end
+from flows.runtime.prefect.recorders import SERVICE_TAG
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.current_cluster import use_cluster
+from tasks.base.config.load import find_cluster_file
+from tasks.base.polling import NO_TIMEOUT, poll_for
+from tasks.errors import EtcdFlowsError, InputError
+from tasks.health.incidents import is_about_members
+from tasks.machines.etcd.connect import find_reachable_members
+from tasks.machines.ssh.pool import close_unused_connections, keep_connections_open
+
+#: Seconds between two requests to a member.
+PROBE_SECONDS = 30.0
+#: Seconds for which a change has to last before it is checked. A restart of a member takes less.
+CONFIRMATION_SECONDS = 55.0
+#: Seconds until a check is repeated that has not brought the incidents in line; doubled each time, up to an hour.
+RECHECK_SECONDS, _MAX_RECHECK_SECONDS = 60.0, 3600.0
+#: Maximum checks that it has started and that have not ended: a fault of this machine's network hits all clusters.
+MAX_ACTIVE_CHECKS = 10
+_PARALLEL_PROBES = 32
+
+_logger = logging.getLogger("etcd-flows.watcher")
+
+
+@dataclass(frozen=True)
+class WatchedState:
+    """What the watcher knows about a cluster. Times are seconds of the monotonic clock.
+
+    Args:
+        lost: Names of the members that do not respond, or have no leader.
+        since: Since when these are the same.
+        checked: Those that were lost when the last check was started.
+        check_count: Number of checks since they have changed.
+        checked_at: When the last one was started.
+    """
+
+    lost: frozenset[str] = frozenset()
+    since: float = 0.0
+    checked: frozenset[str] = frozenset()
+    check_count: int = 0
+    checked_at: float = 0.0
+
+    def observe(self, lost: frozenset[str], now: float) -> WatchedState:
+        """Return the state after a probe."""
+        return self if lost == self.lost else replace(self, lost=lost, since=now, check_count=0)
+
+    def is_check_due(self, now: float, *, has_incident: bool) -> bool:
+        """Whether the members have changed since the last check, or whether the incidents say otherwise."""
+        if now - self.since < CONFIRMATION_SECONDS:
+            return False
+        if self.lost != self.checked:
+            return True
+        delay = min(RECHECK_SECONDS * 2 ** min(self.check_count, 10), _MAX_RECHECK_SECONDS)
+        return bool(self.lost) != has_incident and now - self.checked_at >= delay
+
+    def settle(self, *, has_incident: bool) -> WatchedState:
+        """Return the state with the shortest delay for the next fault, if the incidents agree with the members."""
+        return replace(self, check_count=0) if bool(self.lost) == has_incident else self
+
+    def after_check(self, now: float) -> WatchedState:
+        """Return the state after a check was started."""
+        return replace(self, checked=self.lost, check_count=self.check_count + 1, checked_at=now)
+
+
+def find_lost_members(cluster: Cluster) -> frozenset[str]:
+    """Return the names of the members that do not respond, or have no leader; all if none can be asked."""
+    try:
+        with use_cluster(cluster), keep_connections_open():
+            members = find_reachable_members(cluster)
+    except EtcdFlowsError:
+        return frozenset(member.name for member in cluster.members)
+    return frozenset({*members.member_errors, *(status.name for status in members.statuses if not status.has_leader)})
+
+
+@lru_cache(maxsize=4096)
+def _load_cluster(file: Path, _modified_ns: int) -> Cluster:
+    return load_cluster_with_keys(str(file), "members", "serve").cluster
+
+
+@dataclass
+class Watcher:
+    """Watches the clusters of a work pool whose hourly check is on, and whose files are on this machine."""
+
+    client: SyncPrefectClient
+    pool: str
+    _is_first_round: bool = True
+    _states: dict[str, WatchedState] = field(default_factory=dict)
+    _probes: dict[str, Future[frozenset[str]]] = field(default_factory=dict)
+    _checks: dict[str, UUID] = field(default_factory=dict)
+    _threads: ThreadPoolExecutor = field(default_factory=lambda: ThreadPoolExecutor(_PARALLEL_PROBES, "probe"))
+
+    def run_round(self) -> None:
+        """Probe each cluster whose last probe has ended, and start the checks that are due."""
+        deployments = read_registered_deployments(self.client, flow_name=CheckCluster.flow.name).values()
+        watched = list(self._load_watched(deployments))
+        if self._is_first_round:
+            self._states = {deployment.cluster_name: WatchedState(since=time.monotonic()) for deployment, _ in watched}
+            self._is_first_round = False
+        for deployment, cluster in watched:
+            if deployment.cluster_name not in self._probes:
+                self._probes[deployment.cluster_name] = self._threads.submit(find_lost_members, cluster)
+        wait(self._probes.values(), PROBE_SECONDS / 3)  # a cluster that does not respond must not delay the others
+        for file in [file for file, probe in self._probes.items() if probe.done()]:
+            lost = self._probes.pop(file).result()
+            if file in self._states or not lost:  # a file that is added later may be for a cluster yet to be built
+                self._states[file] = self._states.get(file, WatchedState()).observe(lost, time.monotonic())
+        close_unused_connections()
+        self._forget_ended_checks()
+        with_incidents = {
+            incident.cluster for incident in read_incidents(self.client) if is_about_members(incident.key)
+        }
+        for deployment, cluster in watched:
+            if deployment.cluster_name in self._states:
+                self._start_check_if_due(deployment, cluster, has_incident=cluster.name in with_incidents)
+
+    def _load_watched(
+        self, deployments: Iterable[RegisteredDeployment]
+    ) -> Iterator[tuple[RegisteredDeployment, Cluster]]:
+        for deployment in deployments:
+            is_on = not deployment.fields["paused"] and any(item["active"] for item in deployment.schedules.values())
+            if is_on and deployment.placement.pool == self.pool:
+                with suppress(InputError, OSError):  # the hourly check reports that
+                    file = find_cluster_file(deployment.cluster_name, os.environ)
+                    yield deployment, _load_cluster(file, file.stat().st_mtime_ns)
+
+    def _forget_ended_checks(self) -> None:
+        if self._checks:
+            conditions = {"id": {"any_": [*self._checks.values()]}}
+            runs = self.client.read_flow_runs(flow_run_filter=FlowRunFilter.model_validate(conditions))
+            active_ids = {run.id for run in runs if run.state and not run.state.is_final()}
+            self._checks = {file: run_id for file, run_id in self._checks.items() if run_id in active_ids}
+
+    def _start_check_if_due(self, deployment: RegisteredDeployment, cluster: Cluster, *, has_incident: bool) -> None:
+        file, now = deployment.cluster_name, time.monotonic()
+        state = self._states[file].settle(has_incident=has_incident)
+        may_start = file not in self._checks and len(self._checks) < MAX_ACTIVE_CHECKS
+        is_due = may_start and state.is_check_due(now, has_incident=has_incident)
+        if is_due and not read_pause_end(self.client, cluster.name):
+            # Not in the queue of scheduled runs, where it could wait for ten backups.
+            run = self.client.create_flow_run_from_deployment(
+                UUID(deployment.fields["id"]), tags=[SERVICE_TAG], work_queue_name=DEFAULT_QUEUE
+            )
+            self._checks[file], state = run.id, state.after_check(now)
+            _logger.warning("%s: check started; lost members: %s", file, ", ".join(sorted(state.lost)) or "none")
+        self._states[file] = state
+
+
+def run_watcher(pool: str) -> None:
+    """Watch the clusters of a work pool until the process is ended; Prefect's settings are in the environment."""
+    with get_client(sync_client=True) as client:
+        watcher = Watcher(client, pool)
+        for _ in poll_for(NO_TIMEOUT, interval=PROBE_SECONDS):
+            try:
+                watcher.run_round()
+            except (httpx.HTTPError, PrefectException) as error:
+                _logger.warning("Prefect's API can't be used (%s); trying again", type(error).__name__)

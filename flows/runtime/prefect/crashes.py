@@ -1,0 +1,59 @@
+"""The end of a series of crashes. Prefect's server reports the first crash, since no code of ours runs then."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Any
+
+from prefect.client.orchestration import SyncPrefectClient
+from prefect.client.schemas.filters import FlowRunFilter
+from prefect.client.schemas.objects import FlowRun
+from prefect.client.schemas.sorting import FlowRunSort
+
+from flows.declarations.backups import ContinuousBackup, SnapshotBackup
+from flows.declarations.clusters import CheckCluster
+from flows.runtime.prefect.incidents import send_message_event
+from tasks.base.output.events import build_message_payload
+from tasks.base.output.incidents import REMINDER_INTERVAL, IncidentKey, IncidentKind
+
+CRASH_KIND = IncidentKind("A run of etcd-flows crashed", "A run of etcd-flows works again")
+#: Start of the message of a run whose worker was lost.
+LOST_WORKER_MESSAGE = "no heartbeat for"
+#: The automation that reports only the first of a series of crashes, and the flows that it is for.
+REPEATED_CRASH_AUTOMATION = "etcd-flows: check or backup crashed"
+FREQUENT_FLOWS = [options.flow.name for options in (CheckCluster, SnapshotBackup, ContinuousBackup)]
+
+
+def publish_end_of_crashes(client: SyncPrefectClient, run: FlowRun, flow_name: str) -> None:
+    """Report that a run works, if the previous one of its flow and cluster has crashed; and report the next crash."""
+    cluster = str(run.parameters["cluster"])
+    if flow_name not in FREQUENT_FLOWS or not _was_crash_reported(client, run, flow_name):
+        return
+    text = f"{cluster}: resolved. {flow_name} runs again."
+    payload = build_message_payload(cluster, IncidentKey("crash", flow_name), CRASH_KIND, text, is_end=True)
+    send_message_event(client, "incident.resolved", cluster, CRASH_KIND.severity, payload)
+    # Prefect forgets that an automation has fired when that is saved.
+    offset = 0
+    while page := client.read_automations(limit=200, offset=offset):
+        offset += len(page)
+        for automation in page:
+            if automation.name.startswith(REPEATED_CRASH_AUTOMATION):
+                client.update_automation(automation.id, automation)
+
+
+def _was_crash_reported(client: SyncPrefectClient, run: FlowRun, flow_name: str) -> bool:
+    """Whether the run that has ended last has crashed; not counting those that were skipped, or lost with a worker."""
+    conditions: dict[str, Any] = {
+        "deployment_id": {"any_": [run.deployment_id]},
+        "expected_start_time": {"after_": datetime.now(UTC) - 2 * REMINDER_INTERVAL},
+        "state": {"type": {"any_": ["COMPLETED", "FAILED", "CRASHED"]}, "name": {"not_any_": ["Skipped"]}},
+    }
+    runs = client.read_flow_runs(
+        flow_run_filter=FlowRunFilter.model_validate(conditions), sort=FlowRunSort.EXPECTED_START_TIME_DESC
+    )
+    for other in runs:
+        is_own_cluster = other.parameters["cluster"] == run.parameters["cluster"]
+        if is_own_cluster and other.state and not (other.state.message or "").startswith(LOST_WORKER_MESSAGE):
+            is_replaced = flow_name == ContinuousBackup.flow.name and other.start_time is not None
+            return other.state.is_crashed() and not is_replaced
+    return False

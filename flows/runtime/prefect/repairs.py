@@ -1,0 +1,87 @@
+"""The runs of replace-member in Prefect: reading the earlier ones, starting one, and ending one that waits in vain."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Any
+
+from prefect.client.orchestration import SyncPrefectClient, get_client
+from prefect.client.schemas.filters import FlowFilter, FlowRunFilter
+from prefect.client.schemas.objects import FlowRun
+from prefect.context import FlowRunContext
+from prefect.runtime import flow_run
+from prefect.states import Completed
+
+from flows.declarations.clusters import ReplaceMember
+from flows.declarations.deployments import DEFAULT_WORK_POOL, deployment_name
+from flows.runtime.prefect.pauses import read_pause_end
+from flows.runtime.prefect.recorders import SERVICE_TAG
+from flows.runtime.prefect.schedules import SKIPPED_STATE
+from tasks.health.repair import REPAIR_INTERVAL, Replacement
+
+#: Seconds for which a repair waits for approval: until the next working day.
+APPROVAL_SECONDS = 24 * 3600.0
+
+
+def is_started_by_service() -> bool:
+    """Whether the service has started the current run."""
+    return SERVICE_TAG in flow_run.tags
+
+
+def read_repair_history(cluster_name: str) -> tuple[bool, list[Replacement]]:
+    """Return whether the current run's cluster is paused, and its other recent replacements."""
+    with get_client(sync_client=True) as client:
+        is_paused, runs = read_pause_end(client, cluster_name) is not None, _list_replacement_runs(client)
+    return is_paused, [
+        Replacement(run.parameters["member"], state.timestamp if state.is_final() else None, state.is_completed())
+        for run in runs
+        if (state := run.state) and _has_wanted_to_replace(run)
+    ]
+
+
+def _has_wanted_to_replace(run: FlowRun) -> bool:
+    """Runs that have only shown a plan, were not needed, or were refused to a person, don't count."""
+    is_mistake = SERVICE_TAG not in run.tags and run.state_name in ("BadInput", "Refused")
+    return not (run.parameters.get("plan_only") or run.state_name == SKIPPED_STATE or is_mistake)
+
+
+def start_repair(member: str, reason: str) -> None:
+    """Start replace-member for the current run's cluster; only once if two checks do that at the same time."""
+    context, cluster = FlowRunContext.get(), str(flow_run.parameters["cluster"])
+    pool = (context and context.flow_run and context.flow_run.work_pool_name) or DEFAULT_WORK_POOL
+    parameters = {
+        "cluster": cluster,
+        "member": member,
+        "requested_by": "the service",
+        "reason": reason,
+        "approval_seconds": APPROVAL_SECONDS,
+    }
+    with get_client(sync_client=True) as client:
+        deployment = client.read_deployment_by_name(deployment_name(ReplaceMember.flow.name, cluster, pool))
+        previous_id = max((f"{run.created} {run.id}" for run in _list_replacement_runs(client)), default="")
+        key = f"repair {cluster} {datetime.now(UTC):%F} {previous_id}"
+        client.create_flow_run_from_deployment(
+            deployment.id, parameters=parameters, tags=[SERVICE_TAG], idempotency_key=key
+        )
+
+
+def end_waiting_repairs() -> None:
+    """End the repairs of the current run's cluster that wait for approval."""
+    state = Completed(name=SKIPPED_STATE, message="skipped: the fault has gone, and nothing was changed")
+    with get_client(sync_client=True) as client:
+        for run in _list_replacement_runs(client):
+            if SERVICE_TAG in run.tags and run.state and run.state.is_paused():
+                client.set_flow_run_state(run.id, state, force=True)
+
+
+def _list_replacement_runs(client: SyncPrefectClient) -> list[FlowRun]:
+    # One that was started that early may have waited for approval, and ended recently.
+    since = datetime.now(UTC) - 3 * REPAIR_INTERVAL
+    conditions: dict[str, Any] = {"expected_start_time": {"after_": since}, "id": {"not_any_": [flow_run.id]}}
+    flows = FlowFilter.model_validate({"name": {"any_": [ReplaceMember.flow.name]}})
+    runs = list[FlowRun]()
+    while page := client.read_flow_runs(
+        flow_filter=flows, flow_run_filter=FlowRunFilter.model_validate(conditions), offset=len(runs)
+    ):
+        runs += page
+    return [run for run in runs if run.deployment_id and run.parameters["cluster"] == flow_run.parameters["cluster"]]

@@ -1,0 +1,102 @@
+"""Repairs that the service starts: a check starts the run, and that run checks everything again."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+from flows.declarations.clusters import ReplaceMember
+from flows.runtime.approval import confirm_or_ask_for_approval
+from flows.runtime.approval_model import ApprovalRequest, RunNotNeeded
+from flows.runtime.inspection import inspect_health, judge_cluster
+from tasks.base.config.cluster import Cluster
+from tasks.base.messages import Command, Message
+from tasks.base.run import current_run
+from tasks.data.cluster.faults import find_drift
+from tasks.errors import Refused
+from tasks.health.repair import OBSTACLE_TEXTS, Obstacle, RepairSituation, find_repair_obstacle
+from tasks.health.verdict import Verdict
+
+
+def prepare_repair(verdict: Verdict) -> str:
+    """In a check that a worker runs: start the repair that the advice names, or end one that is no longer needed.
+
+    Returns:
+        What the service does about an advised replace-member, for the message; empty for any other advice.
+    """
+    advice, cluster = verdict.advice, verdict.observation.cluster
+    if not current_run().deployed or not cluster.hosts:
+        return ""
+    from flows.runtime.prefect.repairs import end_waiting_repairs, start_repair
+
+    if advice.is_healthy:
+        end_waiting_repairs()
+    if advice.flow != "replace-member":
+        return ""
+    if obstacle := _find_obstacle(verdict):
+        return f"The service does not start this repair: {OBSTACLE_TEXTS[obstacle]}."
+    start_repair(advice.members[0], str(advice.headline))
+    if cluster.repair == "automatic":
+        return "The service has started this repair; another message follows when it has ended."
+    return "The service has prepared this repair; the next message has its plan, and the link to approve it."
+
+
+def authorize_replacement(cluster: Cluster, options: ReplaceMember) -> ApprovalRequest | None:
+    """Return how to ask for approval; None if the run has a confirmation, or is an automatic repair.
+
+    Raises:
+        RunNotNeeded, Refused: See :func:`_check_repair_is_due`; or the confirmation is missing.
+    """
+    is_repair = _is_started_by_service() and not (options.accept or options.plan_only)
+    approval = None if is_repair and cluster.repair == "automatic" else confirm_or_ask_for_approval(cluster, options)
+    if is_repair:
+        _check_repair_is_due(cluster, options.member)
+    return approval
+
+
+def _is_started_by_service() -> bool:
+    if not current_run().deployed:
+        return False
+    from flows.runtime.prefect.repairs import is_started_by_service
+
+    return is_started_by_service()
+
+
+def _check_repair_is_due(cluster: Cluster, member: str) -> None:
+    """Check the cluster again, and decide as the check has that started this run.
+
+    Raises:
+        RunNotNeeded: The fault has gone.
+        Refused: The cluster needs a person now.
+    """
+    verdict = judge_cluster(inspect_health(cluster))
+    obstacle = _find_obstacle(verdict)
+    if obstacle == "healthy":
+        raise RunNotNeeded("skipped: the fault has gone, and nothing was changed")
+    if obstacle or verdict.advice.members != (member,):
+        raise Refused(
+            f"the service does not replace {member}: {OBSTACLE_TEXTS[obstacle or 'other-advice']}",
+            state=Message("nothing was changed. ", verdict.advice.summary),
+            remedy=Command("check-cluster", cluster=cluster),
+        ).with_steps(verdict.advice.steps, verdict.advice.alternatives)
+
+
+def _find_obstacle(verdict: Verdict) -> Obstacle | None:
+    from flows.runtime.prefect.repairs import read_repair_history
+
+    evidence, now = verdict.observation.evidence, datetime.now(UTC)
+    cluster, facts = evidence.cluster, evidence.state.facts
+    is_paused, replacements = read_repair_history(cluster.name)
+    versions = {host_facts.etcd_version for host_facts in facts.values()}
+    is_upgrade_pending = cluster.release.version_set and versions != {cluster.release.version}
+    situation = RepairSituation(
+        evidence,
+        verdict.advice,
+        are_hashes_equal=any(
+            result.has_passed and result.select("ok") for result in verdict.results if result.check.id == "data"
+        ),
+        has_pending_changes=is_upgrade_pending or bool(find_drift(cluster, facts, facts, now)),
+        is_paused=is_paused,
+        replacements=replacements,
+        now=now,
+    )
+    return find_repair_obstacle(situation)

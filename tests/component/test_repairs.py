@@ -1,0 +1,135 @@
+"""A check that a worker runs prepares the repair of an emptied member, and only the cluster's receivers hear of it."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from deployments.cli.commands import demo
+from tests.lab.system import wait_until
+from tests.support.etcd.loopback import CLI
+from tests.support.ports import free_ports
+from tests.support.prefect.webhooks import Webhook
+from tests.support.prefect.worker_site import WorkerSite, run_worker_site
+
+# Extended: ten runs of a worker. The soak has the automatic repair, and the watcher.
+pytestmark = [pytest.mark.component, pytest.mark.extended, pytest.mark.timeout(1200)]
+
+SAVE_EMPTY_BLOCK = """
+import sys
+from prefect.blocks.notifications import CustomWebhookNotificationBlock
+CustomWebhookNotificationBlock(name="all", url=sys.argv[1]).save("all")
+"""
+
+
+@dataclass
+class Service:
+    """A worker for the cluster `real`; `other` is only registered. The webhooks are by cluster, and `all`."""
+
+    site: WorkerSite
+    webhooks: dict[str, Webhook]
+
+    def check(self) -> None:
+        deployment = self.site.request("/deployments/name/check-cluster/real-check-cluster")
+        run = self.site.request(f"/deployments/{deployment['id']}/create_flow_run", {})
+        self.wait_for_state(run, "Completed", "Degraded", "Failed")
+
+    def wait_for_state(self, run: dict[str, Any], *names: str) -> str:
+        def read_state() -> Any:
+            return self.site.request(f"/flow_runs/{run['id']}")["state"]
+
+        wait_until(f"the run is {names}", lambda: read_state()["name"] in names, 300)
+        return str(read_state()["message"])
+
+    def list_repairs(self) -> list[dict[str, Any]]:
+        runs = [*self.site.runs("replace-member"), *self.site.runs("replace-member", started=False)]
+        return sorted(runs, key=lambda run: run["created"])
+
+    def wait_for_message(self, text: str, count: int = 1) -> str:
+        def list_bodies() -> list[str]:
+            return [message["body"] for message in self.webhooks["real"].bodies if text in message["body"]]
+
+        wait_until(f"a message has {text!r}", lambda: len(list_bodies()) >= count, 60)
+        assert len(list_bodies()) == count
+        return list_bodies()[-1]
+
+    def empty(self, member: str) -> None:
+        host = self.site.directory / "hosts" / member
+        demo.kill_processes_under(host)
+        for wal in list(host.rglob("member/wal")):
+            shutil.rmtree(wal.parent)
+
+
+@pytest.fixture
+def service(etcd_release_dir: Path) -> Iterator[Service]:
+    webhooks = {name: Webhook() for name in ("real", "other", "all")}
+    with run_worker_site() as site:
+        hosts = [
+            {"name": name, "address": "127.0.0.1", "prefix": str(site.directory / "hosts" / name)}
+            | {"connection": "local", "service": "supervisor"}
+            | dict(zip(("client_port", "peer_port", "metrics_port"), free_ports(3), strict=True))
+            for name in ("etcd-01", "etcd-02", "etcd-03")
+        ]
+        (site.directory / "clusters").mkdir()
+        (site.directory / "backups").mkdir()
+        real = {
+            "hosts": hosts,
+            "ssh": {"sudo": "none"},
+            "etcd": {"release": {"source": str(etcd_release_dir), "cache": str(site.directory / "cache")}},
+            "snapshots": {"stores": [{"name": "local", "directory": str(site.directory / "backups")}]},
+        }
+        for name, settings in {"real": real, "other": {"endpoints": [f"http://127.0.0.1:{free_ports(1)[0]}"]}}.items():
+            document = {"name": name, "receivers": [{"name": "oncall", "webhook": {"url": webhooks[name].url}}]}
+            (site.directory / f"clusters/{name}.yaml").write_text(yaml.safe_dump(document | settings))
+        site.run(*CLI, "bootstrap-cluster", "real")
+        site.run(sys.executable, "-c", SAVE_EMPTY_BLOCK, webhooks["all"].url)
+        site.run(*CLI, "deploy", "--notify", "custom-webhook/all")
+        site.run(*CLI, "deploy", "other")  # this keeps the receiver of `real`
+        plan = json.loads(site.run(*CLI, "deploy", "--plan", "--json"))
+        assert {*plan["automations"].values()} == {"keep"}
+        for deployment in site.request("/deployments/filter", {}):
+            site.request(f"/deployments/{deployment['id']}/pause_deployment", {})  # no schedule interferes
+        site.start_worker("first")
+        yield Service(site, webhooks)
+    for webhook in webhooks.values():
+        webhook.server.shutdown()
+
+
+def test_a_repair_waits_for_approval_and_ends_if_the_fault_has_gone(service: Service) -> None:
+    site = service.site
+    service.empty("etcd-02")
+    service.check()
+    assert "The service has prepared this repair" in service.wait_for_message("etcd-02 has lost its data")
+    (unneeded,) = service.list_repairs()
+    assert "replace-member on" in service.wait_for_message(f"flow-run/{unneeded['id']}")
+    site.run(*CLI, "replace-member", "real", "etcd-02", "--confirm", "real")
+    service.check()
+    assert "the fault has gone" in service.wait_for_state(unneeded, "Skipped")
+    service.wait_for_message("resolved after")
+
+    service.empty("etcd-02")
+    service.check()
+    _, repair = service.list_repairs()
+    service.wait_for_state(repair, "AwaitingApproval")
+    service.check()
+    assert len(service.list_repairs()) == 2, "a second check starts no second repair"
+    site.request(f"/flow_runs/{repair['id']}/resume", {"run_input": {"cluster": "real", "reason": "it is empty"}})
+    assert "etcd-02 is a full member now" in service.wait_for_state(repair, "Completed")
+
+    service.empty("etcd-03")
+    service.check()
+    assert "another member was replaced less than a day ago" in service.wait_for_message("etcd-03 has lost its data")
+    service.wait_for_message("resolved after", 2)
+    assert len(service.list_repairs()) == 2
+
+    bodies = {name: sorted(message["body"] for message in hook.bodies) for name, hook in service.webhooks.items()}
+    assert len(bodies["real"]) == 7, "three faults, two plans, and two ends"
+    assert bodies == {"real": bodies["real"], "all": bodies["real"], "other": []}
