@@ -1,4 +1,4 @@
-"""The service under random faults: each heals or is told, the backups stay exact, and nothing leaks.
+"""The service under random faults: each heals or is told with its end, the backups stay exact, and nothing leaks.
 
 `make soak` runs it for two hours; `make test-all` for as many faults as fit into 20 minutes.
 """
@@ -38,11 +38,12 @@ pytestmark = [pytest.mark.component, pytest.mark.extended, pytest.mark.timeout(6
 
 
 def choose_faults(rng: random.Random, deadline: float) -> Iterator[SoakFault]:
-    """Yield all faults in a random order, again and again, as long as one can heal before a Unix time."""
+    """Yield the repair, then all faults in a random order, again and again, while one can heal before a Unix time."""
 
     def fits(fault: SoakFault) -> bool:
         return time.time() + 60 * fault.minutes + judge.HEALING_SECONDS / 2 < deadline
 
+    yield from (fault for fault in SELECTED_FAULTS if fault.is_repaired)
     while any(map(fits, SELECTED_FAULTS)):
         yield from filter(fits, rng.sample(SELECTED_FAULTS, len(SELECTED_FAULTS)))
 
@@ -89,12 +90,14 @@ def test_each_fault_heals_or_is_told_and_the_backups_stay_exact(etcd_release_dir
         usages = [measure_usage(site)]
         for fault in choose_faults(rng, deadline):
             spare_first_handover(site, fault)
-            cluster, began = rng.choice(sorted(MEMBER_COUNTS)), time.time()
+            cluster, began = fault.cluster or rng.choice(sorted(MEMBER_COUNTS)), time.time()
             note(f"{fault.name} ({cluster})")
             with fault.cause(site, cluster):
                 ends_at = time.time() + 60 * fault.minutes
                 if fault.is_taken_over:
                     collect(fault.name, judge.wait_for_recorders(site, exactly_one=False))
+                if fault.is_repaired:
+                    collect(fault.name, judge.wait_for_repair(site, began))
                 time.sleep(max(0.0, ends_at - time.time()))
             collect(fault.name, judge.wait_for_recorders(site))
             episodes.append(Episode(fault, cluster, began, healed=time.time()))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -22,17 +23,15 @@ from tests.support.soak.site import BACKUP_MINUTES, RESTORE_HOOK_SECONDS, SoakSi
 
 @dataclass(frozen=True)
 class ExpectedMessage:
-    """A message about the cluster that has to arrive within some minutes of the fault.
+    """A message that has to arrive within some minutes of the fault. The end of each fault has to be told, too.
 
     Args:
         cause: Text that its body has.
-        is_daily: Whether a message about an earlier fault of the same day counts, too.
     """
 
     subject: str
     cause: str
     minutes: float
-    is_daily: bool = False
 
 
 @dataclass(frozen=True)
@@ -46,6 +45,8 @@ class SoakFault:
             `pauses`, each revision; if it `stops`, a compaction may come first.
         message: None if the fault only has to heal.
         is_taken_over: Whether another recorder has to take over while it lasts.
+        cluster: The cluster that it needs; empty for any.
+        is_repaired: Whether the service has to replace a member.
     """
 
     name: str
@@ -54,6 +55,8 @@ class SoakFault:
     recording: Literal["continues", "pauses", "stops"]
     message: ExpectedMessage | None = None
     is_taken_over: bool = False
+    cluster: str = ""
+    is_repaired: bool = False
 
 
 def _signal_all(pids: Iterable[int], number: signal.Signals) -> None:
@@ -88,8 +91,8 @@ def _find_recording_worker(site: SoakSite, cluster: str) -> str:
     return next(name for name, worker in site.workers.items() if recorder_pids & {*process_tree(worker.pid)})
 
 
-def _list_member_pids(site: SoakSite, cluster: str) -> list[int]:
-    programs = demo.find_processes_under(site.prefect.directory / "hosts" / cluster)
+def _list_member_pids(site: SoakSite, cluster: str, member: str = "") -> list[int]:
+    programs = demo.find_processes_under(site.prefect.directory / "hosts" / cluster / member)
     return [pid for pid, program in programs.items() if program == "etcd"]
 
 
@@ -166,6 +169,21 @@ def _freeze_members(site: SoakSite, cluster: str) -> AbstractContextManager[None
     return _freeze(_list_member_pids(site, cluster))
 
 
+def _freeze_one_member(site: SoakSite, cluster: str) -> AbstractContextManager[None]:
+    return _freeze(_list_member_pids(site, cluster, "etcd-03"))
+
+
+@contextmanager
+def _empty_member(site: SoakSite, cluster: str) -> Iterator[None]:
+    """Always the same one: the service replaces no second member within a day."""
+    pids = _list_member_pids(site, cluster, "etcd-02")
+    _signal_all(pids, signal.SIGSTOP)
+    for wal in list((site.prefect.directory / "hosts" / cluster / "etcd-02").rglob("member/wal")):
+        shutil.rmtree(wal.parent)
+    _signal_all(pids, signal.SIGKILL)
+    yield
+
+
 @contextmanager
 def _misspell_cluster_file(site: SoakSite, cluster: str) -> Iterator[None]:
     file = site.cluster_file(cluster)
@@ -200,16 +218,16 @@ FAULTS = (
     SoakFault(
         "all workers are down",
         _kill_all_workers,
-        BACKUP_MINUTES + 10,
+        7,
         "stops",
-        ExpectedMessage("No etcd backup of", "Is a worker running?", BACKUP_MINUTES + 10),
+        ExpectedMessage("No worker of etcd-flows is running", "start the service", 5),
     ),
     SoakFault(
         "the workers' temporary disk is full",
         _fill_temporary_disk,
         _TWO_BACKUPS,
         "stops",
-        ExpectedMessage("A run of etcd-flows crashed", "temporary directory", BACKUP_MINUTES, is_daily=True),
+        ExpectedMessage("A run of etcd-flows crashed", "temporary directory", BACKUP_MINUTES),
     ),
     SoakFault("Prefect's server is killed", _kill_server, 2, "continues"),
     SoakFault("Prefect's database is frozen", _freeze_database, 1, "continues"),
@@ -233,7 +251,24 @@ FAULTS = (
         _freeze_members,
         _TWO_BACKUPS,
         "pauses",
-        ExpectedMessage("Changes to an etcd cluster's data are not being stored", "member", 5),
+        ExpectedMessage("An etcd cluster is unhealthy", "etcd-01", 5),
+    ),
+    SoakFault(
+        "one member is frozen",
+        _freeze_one_member,
+        4,
+        "pauses",
+        ExpectedMessage("An etcd cluster is unhealthy", "etcd-03", 5),
+        cluster="north",
+    ),
+    SoakFault(
+        "one member is emptied",
+        _empty_member,
+        0,
+        "pauses",
+        ExpectedMessage("An etcd cluster is unhealthy", "The service has started this repair", 5),
+        cluster="north",
+        is_repaired=True,
     ),
     SoakFault(
         "the cluster file has a typo",

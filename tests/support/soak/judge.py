@@ -14,25 +14,28 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from deployments.server.automations import EVENT_NOTIFICATIONS
+from flows.runtime.prefect.crashes import LOST_WORKER_MESSAGE
+from tasks.base.output.events import INCIDENT_KINDS
 from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION
 from tests.support.cli.fork_server import FORK_SERVER
 from tests.support.etcd.loopback import CLI, ROOT
 from tests.support.snapshots.real_databases import read_keys, run_restored_etcd
 from tests.support.soak.faults import SoakFault
-from tests.support.soak.site import MEMBER_COUNTS, SoakSite, note
+from tests.support.soak.site import BACKUP_MINUTES, MEMBER_COUNTS, SoakSite, note
 from tests.support.soak.writer import Moment
 
 #: docs/continuous-backups.md: a recorder is back within this time.
 HEALING_SECONDS = 300
-#: Added to the time of a message: a run has to start and end, on a machine that runs everything else, too.
+#: Added to the time of a message that waits for a schedule: a run has to start and end, on a busy machine.
 MESSAGE_SLACK_SECONDS = 90
+#: The end of a fault is told within this time: the next backup has run, and the watcher has started a check.
+ENDING_SECONDS = 60 * BACKUP_MINUTES + MESSAGE_SLACK_SECONDS
+#: docs/notifications.md: with `repair: automatic`, an emptied member is back within this time.
+REPAIR_SECONDS = 600
 #: Changes made up to this many seconds before a fault may not have been stored yet.
 _UNSTORED_SECONDS = 30
 #: No fault of the soak loses data.
-_SUBJECTS_ABOUT_DATA = {
-    subject for name, _, subject, _ in EVENT_NOTIFICATIONS if name in ("data replaced", "keys lost")
-}
+_SUBJECTS_ABOUT_DATA = (INCIDENT_KINDS["changes.replaced"].title, INCIDENT_KINDS["keys.lost"].title)
 _HANDOVER = timedelta(minutes=3)
 
 
@@ -74,51 +77,71 @@ def wait_for_recorders(site: SoakSite, *, exactly_one: bool = True) -> Iterator[
         yield f"{cluster} has {len(site.list_recorders(cluster))} recorders; its stored changes are {age:.0f} s old"
 
 
+def wait_for_repair(site: SoakSite, began: float) -> Iterator[str]:
+    """Wait until a replacement that nobody has approved is complete."""
+    while time.time() - began < REPAIR_SECONDS:
+        time.sleep(5)
+        runs = [run for run in site.prefect.runs("replace-member") if _parse_time(run["created"]) > began]
+        if any(run["state_name"] == "Completed" for run in runs):
+            note(f"  the member was back after {time.time() - began:.0f} s")
+            return
+    yield f"the member is not back: {[run['state']['message'] for run in runs]}"
+
+
 def judge_messages(site: SoakSite, episode: Episode) -> Iterator[str]:
-    """The expected message has come in time, and none has come twice."""
+    """The expected message has come in time, none has come twice, and the end of each fault was told."""
     if expected := episode.fault.message:
-        deadline = episode.began + 60 * expected.minutes + MESSAGE_SLACK_SECONDS
-        time.sleep(max(0.0, deadline - time.time()))
-        notifications = site.list_notifications(0.0 if expected.is_daily else episode.began)
-        if not any(
-            at <= deadline and subject.startswith(expected.subject)
-            for at, subject, body in notifications
-            if body.startswith(episode.cluster) and expected.cause in body
-        ):
+        deadline = episode.began + 60 * expected.minutes + (MESSAGE_SLACK_SECONDS if expected.minutes < 5 else 0)
+
+        def was_told() -> bool:
+            return any(
+                at <= deadline and subject.startswith(expected.subject) and expected.cause in body
+                for at, subject, body in site.list_notifications(episode.began)
+                if _is_about(subject, episode.cluster)
+            )
+
+        while not was_told() and time.time() < deadline:
+            time.sleep(5)
+        if not was_told():
             yield f"nobody was told in time: {expected}"
+    while (open_keys := _list_open_keys(site, episode.began)) and time.time() < episode.healed + ENDING_SECONDS:
+        time.sleep(5)
+    yield from (f"nobody was told that this has ended: {key}" for key in open_keys)
     for message in site.list_notifications(episode.began):
-        if message.subject in _SUBJECTS_ABOUT_DATA:
+        if message.subject.startswith(_SUBJECTS_ABOUT_DATA):
             yield f"a false alarm: {message.body}"
-    bodies = Counter(re.sub(r"\S*\d\S*", "N", message.body) for message in site.list_notifications(episode.began))
-    yield from (f"told {count} times: {body}" for body, count in bodies.items() if count > 1)
+    texts = Counter(
+        (subject, re.sub(r"\S*\d\S*", "N", body)) for _, subject, body in site.list_notifications(episode.began)
+    )
+    yield from (f"told {count} times: {text}" for text, count in texts.items() if count > 1)
+
+
+def _is_about(subject: str, cluster: str) -> bool:
+    return cluster in subject or subject.endswith("(etcd-flows)")  # or about its work pool
+
+
+def _list_open_keys(site: SoakSite, since: float) -> list[str]:
+    return [key for key, opened, resolved in site.list_incidents() if opened > since and resolved is None]
 
 
 def judge_failed_runs(site: SoakSite) -> Iterator[str]:
-    """Each scheduled backup or check that has not completed was told. A fault that lasts was told before."""
-    for flow in ("snapshot-backup", "check-cluster"):
-        for run in site.prefect.runs(flow):
-            if run["state_type"] not in ("FAILED", "CRASHED") or not run["auto_scheduled"]:
-                continue
-            ended = datetime.fromisoformat(run["state"]["timestamp"]).timestamp()
-            text, is_daily = _describe_message(flow, run["state_name"])
-            was_told = any(
-                at <= ended + MESSAGE_SLACK_SECONDS and body.startswith(f"{run['parameters']['cluster']}: ")
-                for at, subject, body in site.list_notifications(0.0 if is_daily else ended - 600)
-                if text in f"{subject} {body}"
-            )
-            if not was_told and time.time() > ended + MESSAGE_SLACK_SECONDS:
-                yield f"nobody was told about '{run['name']}' at {_format_time(ended)}: {run['state']['message']}"
+    """Each scheduled backup or check that has failed did so during an incident, unless it was no fault of its own."""
+    for run in (*site.prefect.runs("snapshot-backup"), *site.prefect.runs("check-cluster")):
+        has_lost_worker = (run["state"]["message"] or "").startswith(LOST_WORKER_MESSAGE)
+        if run["state_name"] not in ("Failed", "BadInput", "Crashed") or not run["auto_scheduled"] or has_lost_worker:
+            continue
+        ended = _parse_time(run["state"]["timestamp"])
+        was_told = any(
+            opened <= ended + MESSAGE_SLACK_SECONDS and (resolved or ended) >= ended - MESSAGE_SLACK_SECONDS
+            for key, opened, resolved in site.list_incidents()
+            if _is_about(key, run["parameters"]["cluster"])
+        )
+        if not was_told and time.time() > ended + MESSAGE_SLACK_SECONDS:
+            yield f"nobody was told about '{run['name']}' at {_format_time(ended)}: {run['state']['message']}"
 
 
-def _describe_message(flow: str, state_name: str) -> tuple[str, bool]:
-    """Return a text in the message about such a run, and whether one about an earlier fault of the day counts."""
-    if state_name in ("Crashed", "Interrupted"):
-        return f"{flow} has crashed", True
-    if state_name == "Refused":
-        return f"{flow} has failed", True
-    if flow == "check-cluster":
-        return "cluster is unhealthy", True
-    return "can't run on worker" if state_name == "BadInput" else "backup failed", False
+def _parse_time(text: str) -> float:
+    return datetime.fromisoformat(text).timestamp()
 
 
 def find_unrecorded_moments(site: SoakSite, episode: Episode) -> Iterator[str]:

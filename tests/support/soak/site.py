@@ -17,10 +17,13 @@ from typing import Any, NamedTuple
 import pyrage
 import yaml
 
+from deployments.server.process import WATCHER_LAUNCH_CODE
+from tasks.base.config.cluster import Cluster
 from tasks.base.config.load import load_cluster
+from tasks.data.snapshots.format.signing import ensure_signing_key, format_public_key
 from tests.support.etcd.loopback import CLI
 from tests.support.ports import free_ports
-from tests.support.prefect.webhooks import SAVE_BLOCK, Webhook
+from tests.support.prefect.webhooks import Webhook
 from tests.support.prefect.worker_site import WorkerSite, run_worker_site
 from tests.support.s3.proxy import FaultProxy, fault_proxy
 from tests.support.s3.server import S3Server
@@ -42,6 +45,14 @@ class Notification(NamedTuple):
     body: str
 
 
+class PagedIncident(NamedTuple):
+    """An incident in PagerDuty, with the Unix times of its first message and of its end, if it has ended."""
+
+    key: str
+    opened: float
+    resolved: float | None = None
+
+
 @dataclass
 class SoakSite:
     """The running setup.
@@ -49,6 +60,7 @@ class SoakSite:
     Args:
         s3: The way of the flows to the store `offsite`.
         count_objects: Counts those in that store.
+        webhook, pager: The two receivers. The second stands in for PagerDuty, which pairs each fault with its end.
         writers, workers: By the name of the cluster, and of the worker.
     """
 
@@ -56,6 +68,7 @@ class SoakSite:
     s3: FaultProxy
     count_objects: Callable[[], int]
     webhook: Webhook
+    pager: Webhook
     writers: dict[str, RecordedWriter]
     workers: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
 
@@ -87,6 +100,17 @@ class SoakSite:
         """Return the messages that have arrived since a Unix time."""
         arrivals = zip(self.webhook.arrival_times, self.webhook.bodies, strict=False)
         return [Notification(at, message["subject"], message["body"]) for at, message in arrivals if at >= since]
+
+    def list_incidents(self) -> list[PagedIncident]:
+        """Return all incidents that the pager has had."""
+        ended, open_incidents = [], dict[str, PagedIncident]()
+        for at, event in zip(self.pager.arrival_times, self.pager.bodies, strict=False):
+            key = event["dedup_key"]
+            if event["event_action"] == "trigger":
+                open_incidents.setdefault(key, PagedIncident(key, at))
+            elif key in open_incidents:
+                ended.append(open_incidents.pop(key)._replace(resolved=at))
+        return [*ended, *open_incidents.values()]
 
     def list_recorders(self, cluster: str) -> list[dict[str, Any]]:
         """Return a cluster's runs of continuous-backup whose processes live, by what Prefect knows about them."""
@@ -126,8 +150,11 @@ def run_soak_site(mirror: Path, s3_server: S3Server, rng: random.Random) -> Iter
         prefect = stack.enter_context(run_worker_site())
         proxy = stack.enter_context(fault_proxy(s3_server.endpoint, s3_server.owner))
         bucket_name = s3_server.make_bucket()
-        site = SoakSite(prefect, proxy, partial(_count_objects, s3_server, bucket_name), Webhook(), writers={})
+        site = SoakSite(
+            prefect, proxy, partial(_count_objects, s3_server, bucket_name), Webhook(), Webhook(), writers={}
+        )
         stack.callback(site.webhook.server.shutdown)
+        stack.callback(site.pager.server.shutdown)
         stack.enter_context(_mount_small_disk(site.store_dir))
         stack.enter_context(_mount_small_disk(site.temporary_dir))
         credentials = {name: f"env:{reference.name}" for name, reference in s3_server.owner.settings.items()}
@@ -136,12 +163,32 @@ def run_soak_site(mirror: Path, s3_server: S3Server, rng: random.Random) -> Iter
             _write_cluster_file(site, name, mirror, bucket)
             prefect.run(*CLI, "bootstrap-cluster", name)
             cluster = load_cluster(site.cluster_file(name)).cluster
+            _trust_own_key(site.cluster_file(name), cluster)
             site.writers[name] = stack.enter_context(RecordedWriter(cluster, random.Random(rng.random())))
-        prefect.run(sys.executable, "-c", SAVE_BLOCK, site.webhook.url)
-        prefect.run(*CLI, "deploy", "--notify", "custom-webhook/on-call")
+        prefect.run(*CLI, "deploy")
         for name in WORKER_NAMES:
             site.start_worker(name)
+        stack.enter_context(_run_watcher(prefect))
         yield site
+
+
+@contextmanager
+def _run_watcher(prefect: WorkerSite) -> Iterator[None]:
+    """The child process of ``serve``; the soak has its own server and workers, to kill each of them."""
+    words = [sys.executable, "-c", WATCHER_LAUNCH_CODE, "etcd-flows"]
+    with subprocess.Popen(words, env=prefect.environ, cwd=prefect.directory) as watcher:
+        try:
+            yield
+            assert watcher.poll() is None, "the watcher has ended"
+        finally:
+            watcher.kill()
+
+
+def _trust_own_key(file: Path, cluster: Cluster) -> None:
+    """Otherwise, the first check opens an incident that never ends."""
+    document = yaml.safe_load(file.read_text())
+    document["snapshots"]["signing"] = {"trusted_keys": [format_public_key(ensure_signing_key(cluster))]}
+    file.write_text(yaml.safe_dump(document))
 
 
 def _count_objects(s3_server: S3Server, bucket: str) -> int:
@@ -164,6 +211,9 @@ def _write_cluster_file(site: SoakSite, name: str, mirror: Path, bucket: dict[st
     identity_file = directory / f"{name}.age"
     identity_file.touch(0o600)
     identity_file.write_text(str(identity))
+    pager_key_file = directory / "pager.key"
+    pager_key_file.touch(0o600)
+    pager_key_file.write_text("routing-key")
     hosts = [
         {
             "name": f"etcd-{number:02}",
@@ -187,6 +237,11 @@ def _write_cluster_file(site: SoakSite, name: str, mirror: Path, bucket: dict[st
             "encryption": {"identity": f"file:{identity_file}", "copied_keys": [str(identity.to_public())]},
             "stores": [{"name": "local", "directory": str(site.store_dir)}, {"name": "offsite", "s3": bucket}],
         },
+        "receivers": [
+            {"name": "oncall", "webhook": {"url": site.webhook.url}},
+            {"name": "pager", "pagerduty": {"key": f"file:{pager_key_file}", "url": site.pager.url}},
+        ],
+        "repair": "automatic",
         "restore": {"after_verification": [{"name": "wait", "command": f"sleep {RESTORE_HOOK_SECONDS}"}]},
     }
     site.cluster_file(name).parent.mkdir(exist_ok=True)
