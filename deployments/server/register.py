@@ -240,12 +240,10 @@ def _diff_schedules(
 
 
 def _is_edit_in_ui(change: ScheduleChange, existing: RegisteredDeployment | None) -> bool:
-    """Whether only a schedule's times differ, and the cluster file still has those that were last registered."""
+    """Whether a schedule differs, although the cluster file still has the one that was last registered."""
     if not (existing and change.registered and change.desired):
         return False
-    last_registered = existing.schema.get(FILE_SCHEDULES_KEY, {}).get(change.desired["slug"])
-    has_same_parameters = change.registered["parameters"] == change.desired["parameters"]
-    return bool(has_same_parameters and last_registered == change.desired["schedule"])
+    return bool(existing.schema.get(FILE_SCHEDULES_KEY, {}).get(change.desired["slug"]) == change.desired)
 
 
 def _get_settings(schedule: Mapping[str, Any] | None) -> object:

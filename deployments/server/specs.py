@@ -209,7 +209,7 @@ FIRST_FORM_FIELDS = ("cluster", "plan_only")
 #: Key in the schema of a shared deployment with the entry of each cluster, so that one cluster can be registered or
 #: removed without the files of the others. JSON Schema ignores keys that it does not know.
 CLUSTERS_KEY = "x-clusters"
-#: Key in the schema with the times of the schedules as the cluster files had them, by slug. A schedule that differs
+#: Key in the schema with the schedules as the cluster files had them, by slug. A schedule that differs
 #: from this was edited in the UI.
 FILE_SCHEDULES_KEY = "x-file-schedules"
 
@@ -231,7 +231,7 @@ def build_parameter_schema(schema: Mapping[str, Any], deployment: DeploymentSpec
         properties["snapshot"]["description"] += " The page All clusters links to the list of snapshots."
     if not deployment.cluster_name:
         schema = {**schema, CLUSTERS_KEY: {name: asdict(deployment.clusters[name]) for name in clusters}}
-    if file_schedules := {schedule["slug"]: schedule["schedule"] for schedule in deployment.schedules.values()}:
+    if file_schedules := {schedule["slug"]: schedule for schedule in deployment.schedules.values()}:
         schema = {**schema, FILE_SCHEDULES_KEY: file_schedules}
     field_names = [name for name in FIRST_FORM_FIELDS if name in properties]
     field_names += [name for name in properties if name not in FIRST_FORM_FIELDS]

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 
 from flows.runtime.inspection import inspect_health, judge_cluster, judge_stores
+from flows.runtime.overview_line import LinePart, LineSubject, OverviewWriter
 from tasks.base.config.cluster import Cluster
 from tasks.base.findings import Finding
 from tasks.base.messages import Command, Message, Wording
@@ -13,7 +14,6 @@ from tasks.base.output.artifacts import format_artifact
 from tasks.base.output.blocks import Block, Notes
 from tasks.base.output.incidents import CheckResults
 from tasks.base.output.next_steps import render_steps
-from tasks.base.output.overview_line import LinePart, LineSubject
 from tasks.base.output.promises import Promise, summarize_promises
 from tasks.base.run import current_run, task
 from tasks.data.snapshots.catalog import Catalog, open_repository
@@ -45,7 +45,9 @@ def update_overview(cluster: Cluster, error: EtcdFlowsError | None) -> None:
 def _contradicts_page(cluster: Cluster) -> bool:
     """Whether the current run saw all members serve, and the page does not call them healthy, or the reverse."""
     run = current_run()
-    part = None if run.saw_all_members_serve is None else run.read_line(cluster.name, "members")
+    if run.saw_all_members_serve is None or not isinstance(run, OverviewWriter):
+        return False
+    part = run.read_line(cluster.name, "members")
     return part is not None and run.saw_all_members_serve != (part.state == "healthy")
 
 
@@ -140,7 +142,7 @@ def _publish_part(
     advice: Advice | None = None,
 ) -> None:
     run = current_run()
-    if not run.has_ui:
+    if not (run.has_ui and isinstance(run, OverviewWriter)):
         return
     blocks: list[Block] = [Notes([to_single_line(line) for line in attention])]
     if advice:

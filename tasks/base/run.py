@@ -22,13 +22,12 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
 from types import TracebackType
-from typing import Any, Generic, ParamSpec, Protocol, Self, TypeVar
+from typing import Any, Generic, Literal, ParamSpec, Protocol, Self, TypeVar
 
 from tasks.base.config.current_cluster import get_retry_settings
 from tasks.base.messages import Wording
 from tasks.base.output.blocks import Block, map_texts
 from tasks.base.output.incidents import CheckResults
-from tasks.base.output.overview_line import LinePart, LineSubject
 from tasks.base.output.progress import emit, warn_about_retry
 from tasks.base.output.snapshot_list import SnapshotList
 from tasks.errors import EtcdFlowsError, InputError
@@ -201,7 +200,7 @@ class Run:
         self.id = str(uuid.uuid4())
         self.started = datetime.now(UTC)
         self.started_monotonic = time.monotonic()
-        self.changed: set[LineSubject] = set()
+        self.changed: set[Literal["members", "backups"]] = set()
         self.unpublished_store_change = threading.Event()
         self.shown_warnings: set[str] = set()
         self.superseded = threading.Event()
@@ -240,13 +239,6 @@ class Run:
 
     def publish(self, key: str, data: str | float, description: str) -> None:
         """Publish an artifact in Prefect's UI: a Markdown text, or progress (0 to 100). Returns immediately."""
-
-    def publish_line(self, part: LinePart) -> None:
-        """Replace a part of a cluster's line on the overview page. Returns immediately."""
-
-    def read_line(self, cluster_name: str, subject: LineSubject) -> LinePart | None:
-        """Return a part of a cluster's line on the overview page; None if there is none, or it can't be read."""
-        return None
 
     def format_message(self, message: Wording) -> str:
         """Return a message as text for what this run publishes; in Prefect's UI, commands may be deployments."""

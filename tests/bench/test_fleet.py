@@ -28,9 +28,9 @@ from deployments.server.registered import iter_all_pages
 from flows.declarations.backups import SnapshotBackup
 from flows.declarations.deployments import DEFAULT_WORK_POOL, deployment_name
 from flows.runtime.cluster_flow import get_direct_flow
+from flows.runtime.overview_line import LinePart, LineSubject
 from flows.runtime.prefect.overview import build_line_artifact
 from flows.snapshot_backup import snapshot_backup
-from tasks.base.output.overview_line import LinePart, LineSubject
 from tasks.base.output.promises import PROMISE_NAMES
 from tasks.machines.pki.client import get_operator_client_files
 from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION

@@ -47,12 +47,12 @@ from tasks.base.config.snapshots import describe_store_urls, parse_store_locatio
 from tasks.base.config.values import ClusterName
 from tasks.base.local.output_files import OutputFile, write_output_files
 from tasks.base.local.state_dir import may_create_files_in
+from tasks.base.local.user import describe_local_user
 from tasks.base.messages import Command, Message, Wording, join_messages
 from tasks.base.output.blocks import Block, CommandLine, Headline, Text
 from tasks.base.output.report import Report
 from tasks.data.cluster.keyspace import prefix_key_range
 from tasks.data.kubernetes.keys import DEFAULT_KUBERNETES_PREFIX, normalize_registry_prefix
-from tasks.data.snapshots.format.marks import current_user_at_host
 from tasks.data.snapshots.format.signing import format_public_key, load_or_create_signing_key
 from tasks.errors import AccessDenied, EtcdFlowsError, HostError, InputError
 from tasks.machines.etcd.connect import connect_member, connect_to_members, find_reachable_members
@@ -335,7 +335,7 @@ def _choose_client_port(host: Host, environ: Mapping[str, str]) -> int:
 def _write_cluster_file(cluster: Cluster, file: Path, text: str) -> None:
     """Write a file that ends with the section ``snapshots``, and list this machine's signing key there."""
     public_key = format_public_key(load_or_create_signing_key(cluster))
-    signing_section = render_signing_section(public_key, current_user_at_host())
+    signing_section = render_signing_section(public_key, describe_local_user())
     write_output_files([OutputFile(file, (text + signing_section).encode(), 0o644)], _TAKEN_NAME_REMEDY)
 
 

@@ -14,6 +14,7 @@ from deployments.cli.commands.snapshots_show import format_database_contents
 from deployments.cli.options import scratch_option, store_option
 from deployments.cli.output import print_report
 from tasks.base.local.invoking_user import borrow_input_file
+from tasks.base.local.user import describe_local_user
 from tasks.base.messages import Wording
 from tasks.base.output.blocks import Block, Headline, Text
 from tasks.base.output.report import RenderOnly, Report
@@ -22,7 +23,7 @@ from tasks.data.snapshots.capture.importing import identify_database_file, impor
 from tasks.data.snapshots.capture.upload import BackupRequest, UploadTarget
 from tasks.data.snapshots.database.contents import check_local_disk_space
 from tasks.data.snapshots.database.unpacking import unpack_snapshot_file
-from tasks.data.snapshots.format.marks import VerifiedContents, current_user_at_host
+from tasks.data.snapshots.format.marks import VerifiedContents
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.data.snapshots.verify.temporary_member import (
     MEMBER_DISK_OVERHEAD_BYTES,
@@ -100,7 +101,7 @@ def run_snapshots_import(
         database = identify_database_file(plain_file)
         tools = ensure_local_etcd_binaries(release_for_snapshot(cluster.release, etcd_version))
         inspection = inspect_snapshot_file(database.path, tools, scratch_dir, skip_hash_check=database.via == "raw")
-        request = BackupRequest(cluster, None, database.kind, str(uuid.uuid4()), current_user_at_host(), reason)
+        request = BackupRequest(cluster, None, database.kind, str(uuid.uuid4()), describe_local_user(), reason)
         target = UploadTarget.from_cluster(cluster, stores, on_progress=lambda _progress: None)
         backup = import_database(request, target, database, inspection)
     manifest = backup.manifest

@@ -17,6 +17,7 @@ from prefect.runtime import flow_run
 from flows.declarations import FLOWS_BY_NAME
 from flows.declarations.clusters import CheckCluster
 from flows.runtime.load import load_cluster_parameter
+from flows.runtime.overview_line import LinePart
 from flows.runtime.prefect.crashes import publish_end_of_crashes
 from flows.runtime.prefect.overview import update_line
 from flows.runtime.prefect.recorders import is_unattended
@@ -25,7 +26,6 @@ from tasks.base.output.artifacts import format_artifact
 from tasks.base.output.blocks import Notes
 from tasks.base.output.events import make_fault, publish_fault, publish_passed
 from tasks.base.output.incidents import CheckResults
-from tasks.base.output.overview_line import LinePart
 from tasks.base.output.report import FlowFailed
 from tasks.base.run import current_run
 from tasks.errors import EtcdFlowsError, InputError, LockHeld, to_single_line

@@ -23,7 +23,7 @@ def read_form_options(options_class: type[FlowOptions], parameters: Mapping[str,
         parameters: Those of the run, without ``cluster``.
 
     Raises:
-        InputError: The values don't fit together, or one can't be passed to any program.
+        InputError: The values don't fit together, or one has characters that none may have.
     """
     values = dict(parameters)
     for option in options_class.options():
@@ -31,9 +31,10 @@ def read_form_options(options_class: type[FlowOptions], parameters: Mapping[str,
         if option.is_exact or not isinstance(value, str | list):
             continue
         texts = [_trim(text) for text in ([value] if isinstance(value, str) else value)]
-        if any("\0" in text for text in texts):
+        # A field is a text area, where Enter starts a new line.
+        if any("\0" in text or ("\n" in text and option.name != "reason") for text in texts):
             field = Options(option.cli_flags[0]) if option.cli_flags else option.name
-            raise InputError(Message(field, " contains a NUL character"), remedy="type the value instead of pasting it")
+            raise InputError(Message(field, " has a line break or a NUL character"), remedy="remove that")
         values[option.name] = texts[0] if isinstance(value, str) else [text for text in texts if text]
     return options_class.from_parameters(values)
 

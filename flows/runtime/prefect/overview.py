@@ -19,6 +19,7 @@ from prefect.client.schemas.sorting import ArtifactCollectionSort
 from prefect.settings import get_current_settings
 from pydantic_core import from_json
 
+from flows.runtime.overview_line import LinePart, LineSubject
 from flows.runtime.prefect.links import (
     OVERVIEW_PAGE_KEY,
     OVERVIEW_PAGE_TITLE,
@@ -29,7 +30,6 @@ from flows.runtime.prefect.links import (
 from flows.runtime.prefect.overview_page import FORGOTTEN_AFTER, render_overview_page
 from flows.runtime.prefect.pauses import read_pause_ends
 from tasks.base.output.artifacts import artifact_key
-from tasks.base.output.overview_line import LinePart, LineSubject
 
 #: Prefix of the keys of the artifacts with its lines.
 OVERVIEW_ROW_KEY_PREFIX = "state-of"

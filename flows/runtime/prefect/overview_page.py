@@ -12,10 +12,10 @@ from typing import get_args
 from urllib.parse import urlencode
 
 from flows.declarations.options import SHARED_DEPLOYMENT_TAG
+from flows.runtime.overview_line import LinePart, LineSubject
 from flows.runtime.prefect.links import format_artifact_link, format_relative_link
 from flows.runtime.prefect.pauses import describe_pause, pause_variable_name
 from tasks.base.output.markdown import escape_markdown, format_cell, join_table_cells
-from tasks.base.output.overview_line import LinePart, LineSubject
 from tasks.base.output.promises import PROMISE_NAMES, PROMISE_SIGNS, Promise, combine_promises
 from tasks.base.output.units import format_time
 

@@ -24,6 +24,7 @@ from prefect.runtime import flow_run
 from prefect.settings import get_current_settings
 
 from flows.declarations.options import SHARED_DEPLOYMENT_TAG
+from flows.runtime.overview_line import LinePart, LineSubject, OverviewWriter
 from flows.runtime.prefect.advice import DeployedCluster
 from flows.runtime.prefect.graph import TaskGraph
 from flows.runtime.prefect.incidents import apply_check_results
@@ -40,7 +41,6 @@ from flows.runtime.prefect.recorders import is_unattended
 from flows.runtime.prefect.snapshot_list import update_snapshots
 from tasks.base.messages import Wording
 from tasks.base.output.incidents import CheckResults
-from tasks.base.output.overview_line import LinePart, LineSubject
 from tasks.base.output.plain import format_plain
 from tasks.base.output.progress import (
     PHASE_END_KINDS,
@@ -61,7 +61,7 @@ VERIFIED_USER_LABEL = "etcd-flows.user"
 _LEVELS = {"warning": logging.WARNING, "failed": logging.ERROR, "start": logging.DEBUG}
 
 
-class PrefectRun(Run):
+class PrefectRun(Run, OverviewWriter):
     """The current flow run of Prefect.
 
     Args:

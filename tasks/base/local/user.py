@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import getpass
 import os
-import platform
+import socket
 
 
 def find_local_user() -> str:
@@ -17,4 +17,4 @@ def find_local_user() -> str:
 
 def describe_local_user() -> str:
     """Return user and machine, for a record: ``ops@bastion``."""
-    return f"{find_local_user()}@{platform.node()}"
+    return f"{find_local_user()}@{socket.gethostname()}"

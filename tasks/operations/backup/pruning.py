@@ -231,7 +231,7 @@ def _publish_decisions(plan: Plan, store_reviews: Iterable[RetentionReview]) -> 
 
 
 #: The columns of :func:`format_retention_rows`.
-RETENTION_HEADINGS = ("", "snapshot", "taken", "size", "why")
+RETENTION_HEADINGS = ("", "snapshot", "taken", "stored size", "why")
 
 
 def format_retention_rows(review: RetentionReview, removed_ids: Collection[str] = ()) -> list[tuple[Wording, ...]]:

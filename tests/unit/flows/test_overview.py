@@ -7,10 +7,10 @@ from typing import get_args
 
 import pytest
 
+from flows.runtime.overview_line import LinePart, LineSubject
 from flows.runtime.prefect.links import format_ui_link
 from flows.runtime.prefect.overview_page import render_overview_page
 from flows.runtime.prefect.pauses import pause_variable_name
-from tasks.base.output.overview_line import LinePart, LineSubject
 from tasks.base.output.promises import PROMISE_NAMES, PromiseState
 
 NOW = datetime(2026, 11, 24, 14, 30, tzinfo=UTC)

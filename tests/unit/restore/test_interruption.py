@@ -11,7 +11,7 @@ import pytest
 from flows.declarations.backups import RestoreKeys
 from flows.runtime.cluster_flow import _keep_overview_current
 from flows.runtime.interruption import describe_availability, report_signal
-from tasks.base.output.overview_line import LinePart
+from flows.runtime.overview_line import LinePart, LineSubject, OverviewWriter
 from tasks.base.run import Run
 from tasks.errors import EtcdFlowsError
 from tasks.machines.hosts.lock import wait_for_running_commands
@@ -57,11 +57,14 @@ def test_restore_keys_leaves_work_unfinished_only_if_it_writes(options: dict[str
 def test_the_error_of_an_interrupted_run_does_not_wait_for_the_overview(is_interrupted: bool) -> None:
     published_parts = list[LinePart]()
 
-    class RunWithUi(Run):
+    class RunWithUi(Run, OverviewWriter):
         has_ui = True
 
         def publish_line(self, part: LinePart) -> None:
             published_parts.append(part)
+
+        def read_line(self, cluster_name: str, subject: LineSubject) -> LinePart | None:
+            return None
 
     with RunWithUi() as run:
         run.changed.add("backups")

@@ -66,7 +66,7 @@ def _render_page(
         yield Text(f"and {len(snapshots) - len(newest)} older")
     if any(copies[0].kind == "safety" for copies in newest):
         yield Text(_SAFETY_NOTE)
-    yield Table.of(("snapshot", "size", "revision", "verified", "stores"), map(_build_storage_row, newest))
+    yield Table.of(("snapshot", "database", "revision", "verified", "stores"), map(_build_storage_row, newest))
     yield Notes([summarize_catalog(catalog) for catalog in repository.catalogs])
 
 

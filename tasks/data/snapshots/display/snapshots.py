@@ -57,7 +57,7 @@ def format_time_ago(now: datetime, then: datetime) -> str:
 
 def build_snapshots_table(groups: Sequence[SnapshotCopies], now: datetime) -> Table:
     """Build the table of ``snapshots list``: one row per snapshot, in the given order."""
-    headings = ("snapshot", "age", "kind", "keys", "verified", "stores", "time (UTC)", "size", "revision", "reason")
+    headings = ("snapshot", "age", "kind", "keys", "verified", "stores", "time (UTC)", "database", "revision", "reason")
     rows = [_snapshot_row(copies, now) for copies in groups]
     return Table.of(headings, rows, narrow_columns=("snapshot", "age", "keys", "time (UTC)", "reason"))
 

@@ -8,10 +8,8 @@ See design.md#manifests; :mod:`tasks.data.snapshots.catalog.status` derives what
 
 from __future__ import annotations
 
-import getpass
 import math
 import re
-import socket
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -20,6 +18,7 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import Field
 
+from tasks.base.local.user import describe_local_user
 from tasks.base.untrusted_input import to_printable_text
 from tasks.data.snapshots.format.manifest import Manifest, new_snapshot_id
 from tasks.data.snapshots.format.signing import SigningKey, sign_json
@@ -74,7 +73,7 @@ class Mark:
             snapshot=snapshot if isinstance(snapshot, str) else snapshot.id,
             object_sha256="" if isinstance(snapshot, str) else snapshot.object_sha256,
             at=now.timestamp(),
-            by=to_printable_text(current_user_at_host()),
+            by=to_printable_text(describe_local_user()),
             reason=to_printable_text(reason),
             tool_version=installed_version("etcd-flows"),
             **own_fields,
@@ -276,12 +275,3 @@ def parse_mark_id(key: str) -> str:
     """Return the id in a mark's key. Any other key is its own id: an unpin that ends it must not end anything else."""
     match = _MARK_KEY_PATTERN.fullmatch(key)
     return match[1] if match else key
-
-
-def current_user_at_host() -> str:
-    """Return the local user and host name, for the record: ``ops@bastion``."""
-    try:
-        user = getpass.getuser()
-    except (KeyError, OSError):  # no such user in the user database, as in some containers
-        user = "?"
-    return f"{user}@{socket.gethostname()}"

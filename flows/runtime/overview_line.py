@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from datetime import datetime
 from typing import Literal
 from uuid import UUID
@@ -37,3 +38,15 @@ class LinePart(BaseModel, frozen=True, defer_build=True):
     """Name of the cluster's file without the suffix, which is the tag of its runs and deployments."""
     snapshots_page: UUID | None = None
     """The artifact that lists the cluster's snapshots."""
+
+
+class OverviewWriter(ABC):
+    """A run that can reach the overview page."""
+
+    @abstractmethod
+    def publish_line(self, part: LinePart) -> None:
+        """Replace a part of a cluster's line. Returns immediately."""
+
+    @abstractmethod
+    def read_line(self, cluster_name: str, subject: LineSubject) -> LinePart | None:
+        """Return a part of a cluster's line; None if there is none, or it can't be read."""
