@@ -237,7 +237,7 @@ def missing_worker_automations(pool: str, outage: timedelta = WORKER_OUTAGE) -> 
     ready, not_ready = "prefect.work-pool.ready", frozenset({"prefect.work-pool.not-ready"})
     missing = AutomationSpec(
         f"{AUTOMATION_PREFIX}no worker: {pool}",
-        _build_trigger({ready}, {"prefect.resource.name": pool}, missing=outage, after=not_ready, for_each=()),
+        _build_trigger({ready}, {"prefect.resource.name": pool}, missing=outage, after=not_ready),
         subject="No worker of etcd-flows is running",
         body=f"The work pool {pool} has no worker, so its clusters are neither backed up nor checked.\n"
         "What to do: start the service or the worker; if it is running, its log shows why it can't reach Prefect",

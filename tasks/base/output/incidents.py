@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
+from textwrap import shorten
 from typing import Literal, NamedTuple
 
 from pydantic import BaseModel
@@ -109,7 +110,10 @@ def plan_incident_changes(incidents: Iterable[Incident], results: CheckResults) 
     open_incidents, now = {incident.key: incident for incident in incidents}, results.observed
     faults = {fault.key: fault for fault in results.faults}
     for key, fault in faults.items():
-        text, summary = f"{results.cluster}: {fault.summary}\n{fault.advice}", fault.summary[:_MAX_SUMMARY_LENGTH]
+        text, summary = (
+            f"{results.cluster}: {fault.summary}\n{fault.advice}",
+            shorten(fault.summary, _MAX_SUMMARY_LENGTH),
+        )
         earlier = open_incidents.get(key)
         if earlier is None and any(_starts_with(other, fault.symptom_of) for other in (*open_incidents, *faults)):
             continue
