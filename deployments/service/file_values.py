@@ -9,7 +9,7 @@ import re
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import yaml
 from pydantic import BaseModel
@@ -39,7 +39,7 @@ class ClusterText:
     def __init__(self, text: str, context: PathContext) -> None:
         self.text = text
         reader = YamlReader(ProblemCollector("", text), context.environ, is_verbatim_key)
-        self._data, self._context = reader.read(yaml.compose(text, YamlLoader)), context
+        self._data, self._context = reader.read(cast(yaml.Node, yaml.compose(text, YamlLoader))), context
         self._places = reader.places
         self._scalars = [token for token in yaml.scan(text, YamlLoader) if isinstance(token, yaml.ScalarToken)]
 

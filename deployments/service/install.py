@@ -166,7 +166,7 @@ def _plan_start(unit: ServiceUnit) -> Iterator[ServiceStep]:
         except OSError as error:
             raise Refused(
                 f"the service's UI needs port {_UI_ADDRESS[1]} of this machine: {error.strerror}",
-                remedy="stop what listens there, such as your own `etcd-flows serve`, and run this again",
+                remedy="stop what listens there, such as your own `serve`, and run this again",
             ) from error
     yield ServiceStep(f"start {unit.name}, now and at each boot", unit.start)
 

@@ -14,7 +14,7 @@ import httpx
 
 from deployments.server.api import LocalPrefectServer, PrefectApi
 from deployments.service.layout import CURRENT_PROGRAM, INSTALLED_COMMAND, SERVICE_HOME
-from deployments.service.system import SYSTEM_ENVIRONMENT, ServiceStep, get_service_account
+from deployments.service.system import RESUME_REMEDY, SYSTEM_ENVIRONMENT, ServiceStep, get_service_account
 from flows.declarations import FLOWS
 from flows.declarations.backups import SnapshotBackup
 from flows.declarations.clusters import CheckCluster
@@ -114,6 +114,6 @@ def _wait_for_registration(api: PrefectApi, name: str) -> None:
 def _run_command(*words: str) -> None:
     """Nothing of the operator's environment is passed on, since the schedules will not have it either."""
     environ = SYSTEM_ENVIRONMENT | {name: os.environ[name] for name in ("TERM", "NO_COLOR") if name in os.environ}
-    command = [INSTALLED_COMMAND, *words]
+    command = [str(INSTALLED_COMMAND), *words]
     if subprocess.run(command, env=environ, cwd="/", stdin=subprocess.DEVNULL, check=False).returncode:  # noqa: S603
-        raise EtcdFlowsError(f"`etcd-flows {' '.join(words)}` has failed, for the reason above")
+        raise EtcdFlowsError(f"`{' '.join(words)}` has failed, for the reason above", remedy=RESUME_REMEDY)

@@ -114,7 +114,7 @@ def _are_all_clusters_the_services(is_installed_program: bool) -> bool:
 def _start_installed_program() -> None:
     words = [str(INSTALLED_COMMAND), *sys.argv[1:]]
     if os.geteuid() != 0:
-        words = [find_sudo(), f"--prompt=[sudo] password for %p, to run this as the service {ACCOUNT_NAME}: ", *words]
+        words = [find_sudo(), "-p", f"[sudo] password for %p, to run this as the service {ACCOUNT_NAME}: ", *words]
     os.execv(words[0], words)  # noqa: S606 - our own program
 
 

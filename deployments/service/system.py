@@ -18,6 +18,7 @@ from tasks.errors import EtcdFlowsError
 
 #: The environment of what root starts: the operator's own PATH may have directories that others can write.
 SYSTEM_ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8"}
+RESUME_REMEDY = "correct that; the next run continues with this step"
 _NOBODY = 65534
 
 
@@ -121,5 +122,5 @@ def run_system_program(*words: str | Path, stdin: str = "", check: bool = True) 
         words, input=stdin, capture_output=True, errors="replace", env=SYSTEM_ENVIRONMENT, cwd="/", check=False
     )
     if check and result.returncode:
-        raise EtcdFlowsError(f"{words[0]} has failed: {result.stderr.strip()[-500:]}")
+        raise EtcdFlowsError(f"{words[0]} has failed: {result.stderr.strip()[-500:]}", remedy=RESUME_REMEDY)
     return result.stdout

@@ -152,7 +152,9 @@ class ServiceUnit:
             run_system_program("systemctl", "start", self.name)
         except EtcdFlowsError as error:
             log = run_system_program("journalctl", f"_SYSTEMD_UNIT={self.file.name}", "-n4", "-ocat", check=False)
-            raise EtcdFlowsError(f"{self.name} did not start: {log}") from error
+            raise EtcdFlowsError(
+                f"{self.name} did not start: {log}", remedy=f"see `journalctl -u {self.name}`"
+            ) from error
 
     def remove(self) -> None:
         """Stop it, and remove its file. The operator's drop-ins stay."""

@@ -27,7 +27,7 @@ from deployments.service.layout import (
 from deployments.service.origin import read_origin
 from deployments.service.runs import SERVICE_SERVER, find_service_api
 from deployments.service.switch import find_sudo
-from deployments.service.system import Account
+from deployments.service.system import RESUME_REMEDY, Account
 from deployments.service.uninstall import plan_removal
 from deployments.service.unit import SERVE_UNIT, choose_unit
 from tasks.base.config.load import find_cluster_file, is_cluster_path
@@ -65,7 +65,8 @@ def run_service_install(clusters: Sequence[str], *, plan_only: bool) -> int:
     with _one_at_a_time():
         operator, files = _find_operator_and_files(clusters)
         if not files and not list_service_files() and choose_unit() == SERVE_UNIT:
-            raise InputError("the service has no cluster yet", remedy="name one: etcd-flows service install prod-a")
+            example = Command("service install", cluster="prod-a")
+            raise InputError("the service has no cluster yet", remedy=Message("name one, as in: ", example))
         plan = plan_installation(operator, files)
         _apply(plan, Command("service install", *clusters, cluster=NO_CLUSTER), plan_only=plan_only)
     if not plan_only:
@@ -160,10 +161,12 @@ def _apply(plan: ServicePlan, command: Command, *, plan_only: bool) -> None:
         try:
             step.apply()
         except (EtcdFlowsError, OSError) as cause:
-            error = cause if isinstance(cause, EtcdFlowsError) else EtcdFlowsError(_describe(cause))
+            error = (
+                cause if isinstance(cause, EtcdFlowsError) else EtcdFlowsError(_describe(cause), remedy=RESUME_REMEDY)
+            )
             service = "runs" if choose_unit().is_running else "does not run, so no backups are scheduled"
             error.state = f"{number - 1} of {len(plan.steps)} steps are done; the service {service}"
-            error.remedy, error.command = error.remedy or "correct that; the next run continues here", command
+            error.command = command
             raise error from None
 
 

@@ -375,7 +375,7 @@ class DirectoryBackend(StoreBackend):
             remedy = "run all commands as one user, and give that user all files, as root: "
             remedy += shlex.join(["chown", "-R", str(user), str(root)])
             if user != 0 and owner not in (0, user):  # with chown, the owner would lose their backups
-                remedy = f"run this as user {owner}; for scheduled backups, that user runs `etcd-flows service install`"
+                remedy = f"run this as user {owner}; their `service install` hands the backups to the service"
             if user == 0:
                 remedy = "if a file server does not accept root (root_squash), run all commands as another user, and "
                 remedy += "give that user all files, on the server; else check CAP_DAC_OVERRIDE, SELinux and lsattr"
