@@ -77,7 +77,7 @@ def inspect_program() -> Program:
     if own_dir not in package_dirs:
         raise InputError(
             f"this etcd-flows runs from the checkout {own_dir}, and a service needs an installed one",
-            remedy="install a copy that is not editable, in another virtual environment: pip install -c constraints.txt .",
+            remedy="install it, not editable, in another virtual environment: pip install -c constraints.txt .",
         )
     digest = hashlib.sha256(sys.version.encode())
     for directory in package_dirs:

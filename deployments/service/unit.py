@@ -22,7 +22,7 @@ from tasks.base.local.durable import remove_durably
 from tasks.errors import EtcdFlowsError
 
 _UNITS_DIR = Path("/etc/systemd/system")
-_HEADER = "# Written by `etcd-flows service install`, which overwrites it. Make your changes with `systemctl edit`."
+_HEADER = "# Written by etcd-flows, whose next installation overwrites it. Make your changes with `systemctl edit`."
 #: The programs of a service that was installed by hand.
 _MANUAL_PROGRAMS = re.compile(r"/opt/etcd-flows(-\d+)?/bin/")
 _WORKER_COMMAND = f"{CURRENT_PROGRAM}/bin/prefect worker start --pool etcd-flows --type process --name %H"

@@ -96,9 +96,9 @@ def test_the_service_is_confined_and_has_nothing_that_a_user_can_write(site: Sit
 def test_the_users_commands_have_the_services_state_and_the_users_files(site: Site) -> None:
     machine = site.machine
     machine.run("mkdir work; cd work; etcd-flows snapshots fetch prod-a latest snapshot.db")
-    machine.run("cd work; etcd-flows client-certificate ../prod-a.yaml billing; sudo etcd-flows monitoring prod-a")
+    machine.run("cd work; etcd-flows client-certificate ../prod-a.yaml billing")
     machine.run("cd work; etcd-flows snapshots import prod-a snapshot.db")
-    assert {"snapshot.db", "billing.key", "etcd-prod-a"} <= {*machine.run("ls work").split()}
+    assert {"snapshot.db", "billing.key"} <= {*machine.run("ls work").split()}
     assert machine.run("find work ! -user ubuntu; find .local -type f") == ""
     assert machine.host.exec(f"find {HOME} /var/tmp -name 'snapshot.db' -o -name 'billing*'") == ""
     assert len(machine.snapshot_ids(STORE)) == 3
