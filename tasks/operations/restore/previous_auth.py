@@ -13,6 +13,7 @@ from tasks.base.messages import Message
 from tasks.base.output.progress import emit
 from tasks.data.cluster.state import ClusterState, data_dir_timeline_number, unmanaged_timeline_number
 from tasks.data.snapshots.capture.remote_auth import read_remote_database_auth
+from tasks.data.snapshots.capture.tasks import SavedSnapshot
 from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.database.contents import read_database_auth
 from tasks.data.snapshots.download.fetch import download_snapshot
@@ -51,7 +52,9 @@ def find_serving_auth(state: ClusterState) -> PreviousAuth | None:
 def _read_data_dirs(state: ClusterState, source: RestoreSource, scratch: Path) -> list[PreviousAuth]:
     """Read the directories in use. etcd commits its database as soon as authentication is enabled or disabled."""
     unmanaged = unmanaged_timeline_number(state.facts.values())
-    replayed_databases = {copy.data.where: copy.database for copy in source.others.read_dirs}
+    local_databases = {copy.data.where: copy.database for copy in source.others.read_dirs}
+    if isinstance(source.unstored, SavedSnapshot):
+        local_databases[source.name] = source.unstored.path
 
     def read(host: Host) -> PreviousAuth | None:
         facts = state.facts[host.name]
@@ -59,8 +62,8 @@ def _read_data_dirs(state: ClusterState, source: RestoreSource, scratch: Path) -
         if directory is None or directory.prepared or directory.replaced:
             return None
         name = f"{host.name}:{directory.path}"
-        if name in replayed_databases:
-            status = read_database_auth(replayed_databases[name])
+        if name in local_databases:
+            status = read_database_auth(local_databases[name])
         elif size := facts.data_dir.database_bytes:
             with open_shell(host) as shell:
                 status = read_remote_database_auth(shell, f"{directory.path}/{MEMBER_DB_PATH}", size, scratch)
