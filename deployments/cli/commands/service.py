@@ -111,8 +111,8 @@ def _continue_as_root() -> int:
 
 def _find_operator_and_files(clusters: Sequence[str]) -> tuple[Account, list[Path]]:
     """Return the user whose clusters and logins these are: the one who has called sudo, unless the files are root's."""
-    files = [_find_file(cluster) for cluster in dict.fromkeys(clusters)]
     operator = Account.from_uid(int(os.environ.get("SUDO_UID", 0)))
+    files = [_find_file(cluster, operator.uid) for cluster in dict.fromkeys(clusters)]
     if not os.environ.get(_OPERATOR_VARIABLE):
         if any(not is_service_file(file) and file.exists() and file.stat().st_uid == 0 for file in files):
             operator = Account.from_uid(0)
@@ -121,12 +121,12 @@ def _find_operator_and_files(clusters: Sequence[str]) -> tuple[Account, list[Pat
     return Account(operator.name, operator.uid, operator.gid, Path(os.environ.get("HOME") or operator.home)), files
 
 
-def _find_file(cluster: str) -> Path:
-    """A name means the service's file, not some old copy, unless a file has replaced the link that the user had."""
+def _find_file(cluster: str, uid: int) -> Path:
+    """A name means the service's file, not some old copy, unless a file has replaced the link that this user had."""
     service_file, origin = find_service_file(cluster), read_origin(cluster)
     if service_file is None or is_cluster_path(cluster):
         return find_cluster_file(cluster, os.environ)
-    return origin.file if origin and origin.file.is_file() else service_file
+    return origin.file if origin and origin.uid == uid and origin.file.is_file() else service_file
 
 
 @contextmanager
