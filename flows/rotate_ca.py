@@ -100,7 +100,7 @@ def plan_trust_stage(state: ClusterState, rotation: CaRotation, now: datetime) -
     if state.quorum is None and ca_rotation.has_expired_ca(rotation, now):
         outage = Message("the CA has expired, so the members serve clients only after ", Options("--stage", "issue"))
         return make_plan(FLOW, cluster.name, [ca_rotation.plan_restarts_in_parallel(steps)], [outage, *notes])
-    if not ca_rotation.has_hosts_for_quorum(state) and not rotation.signer.can_issue:  # only a restore will help
+    if state.quorum is None and not rotation.signer.can_issue:  # a renewal or a restore has to wait for the new CA
         return make_plan(FLOW, cluster.name, [ca_rotation.plan_restarts_in_parallel(steps)], notes)
     if state.quorum and not state.quorum.tolerates_failures(len(state.quorum.voters) - len(cluster.hosts) + 1):
         notes.insert(0, "clients can't write while a member restarts: the others are no quorum without it")

@@ -300,6 +300,13 @@ def test_a_lost_ca_is_replaced_without_the_new_host_that_needs_certificates(host
     assert "clients can't write while a member restarts" in str(plan.notes[0])
 
 
+def test_a_lost_ca_is_replaced_although_there_is_no_quorum(hosts: SimulatedHosts) -> None:
+    """The members' certificates may have expired, and can't be renewed without it."""
+    (hosts.cluster.pki.state_dir / "ca.key").unlink()
+    plan = plan_trust_stage(unresponsive_state(hosts), start_stage(hosts, "trust"), NOW)
+    assert [phase.task for phase in plan.phases] == ["restart-member"]
+
+
 def test_a_host_without_certificates_is_removed_first(hosts: SimulatedHosts) -> None:
     hosts.remove(hosts.cluster.hosts[2], host_cert_path(hosts.cluster.hosts[2], "ca"))
     with pytest.raises(Refused, match="etcd-03") as excinfo:
