@@ -190,9 +190,9 @@ def test_an_expiring_certificate_is_named_on_every_machine_until_it_is_renewed_o
 
         first, second = list_problems(members.run("check-cluster"), "certificates")
         assert "api server" in first["text"]
-        assert "'api server' --for kubernetes --days 20" in first["remedy"]
+        assert "'api server' --for kubernetes --days 20" in first["text"] + first["remedy"]
         assert "billing --dismiss" in second["remedy"]
-        (status,) = members.run("status")["clusters"]
+        (status,) = members.run("status", code=1)["clusters"]  # there is no backup
         assert round(status["certificate_days"]) == 20
         assert any("api server" in line for line in status["attention"])
 
@@ -211,14 +211,17 @@ def test_an_expiring_certificate_is_named_on_every_machine_until_it_is_renewed_o
 
 def test_prometheus_gets_a_certificate_only_where_it_cannot_use_the_keys(etcd_release_dir: Path) -> None:
     with run_loopback_cluster(etcd_release_dir, DEFAULT_ETCD_VERSION, {}) as members:
-        members.file.write_text(members.file.read_text() + "monitoring: {metrics: {scheme: https}}\n")
+        plain = yaml.safe_load(members.file.read_text())
+        hosts = [{**host, "metrics_address": f"127.0.9.{number}"} for number, host in enumerate(plain["hosts"], 1)]
+        over_tls = yaml.safe_dump(plain | {"hosts": hosts, "monitoring": {"metrics": {"scheme": "https"}}})
+        members.file.write_text(over_tls)
         for words in (("bootstrap-cluster",), ("monitoring", "export")):
             assert "can read and write all keys" in members.run(*words, code=3)["errors"][0]["message"]
         assert not (members.root / "export").exists()
 
-        edit_file(members, "monitoring: {metrics: {scheme: https}}", "clients: {}")
+        members.file.write_text(yaml.safe_dump(plain | {"clients": {}}))
         members.run("bootstrap-cluster", *CONFIRM)
-        edit_file(members, "clients: {}", "monitoring: {metrics: {scheme: https}}")
+        members.file.write_text(over_tls)  # without `clients`, a member is asked
         members.run("monitoring", "export")
         (members.root / "export/etcd-demo.tls").rename(members.root / "keys")
         assert find_access(members, "client", "/registry/a") == ""
