@@ -101,7 +101,8 @@ def register_automations(
     previous = _list_audiences(registered.values())
     audiences = _update_audiences(client, previous, clusters, remove, pool, plan_only)
     link = format_overview_url(find_overview_page(client) or (None if plan_only else update_overview_page(client)))
-    desired = {automation.name: automation for automation in build_automations(specs, block, audiences, link)}
+    automations = build_automations(specs, block, audiences, link, is_block_a_pager=_is_pager(client, block))
+    desired = {automation.name: automation for automation in automations}
     own_files = {*clusters, *remove}
 
     def is_foreign(name: str) -> bool:
@@ -133,18 +134,24 @@ def register_automations(
 
 
 def build_automations(
-    specs: Iterable[AutomationSpec], block: UUID | None, audiences: Sequence[Audience] = (), link: str = ""
+    specs: Iterable[AutomationSpec],
+    block: UUID | None,
+    audiences: Sequence[Audience] = (),
+    link: str = "",
+    *,
+    is_block_a_pager: bool = False,
 ) -> Iterator[AutomationCore]:
     """Yield the automations for Prefect's API.
 
     Args:
         block: That of ``--notify``.
         link: URL of the overview page; empty if it is unknown.
+        is_block_a_pager: Whether each message to that block opens an incident, so that it must not get their ends.
     """
     for spec in specs:
         body = f"{spec.body}\nAll clusters: {link}" if link else spec.body
         actions: list[Any] = [*spec.actions]
-        if block and spec.subject:
+        if block and spec.subject and not (spec.ends and is_block_a_pager):
             actions.append(_build_action(block, spec.subject, body))
         for audience in (audience for audience in audiences if audience.gets(spec)):
             action = _build_receiver_action(audience, spec, body)
@@ -264,6 +271,13 @@ def _get_current_block(automations: Iterable[AutomationCore]) -> UUID | None:
     crash = next((item for item in automations if item.name == f"{AUTOMATION_PREFIX}run crashed"), None)
     actions = crash.actions if crash else []
     return next((action.block_document_id for action in actions if isinstance(action, SendNotification)), None)
+
+
+def _is_pager(client: SyncPrefectClient, block: UUID | None) -> bool:
+    with suppress(ObjectNotFound):
+        block_type = block and client.read_block_document(block, include_secrets=False).block_type
+        return bool(block_type and block_type.slug in ("pager-duty-webhook", "opsgenie-webhook"))
+    return False
 
 
 def _find_notification_block(client: SyncPrefectClient, notify: str, plan_only: bool) -> UUID | None:

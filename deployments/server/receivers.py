@@ -148,7 +148,9 @@ def _build_webhook(
     url: str, key: SecretRef, body: dict[str, Any], headers: dict[str, str] | None = None
 ) -> NotificationBlock:
     secrets = SecretDict({"key": _read(key)})
-    return CustomWebhookNotificationBlock(name="etcd-flows", url=url, json_data=body, headers=headers, secrets=secrets)
+    return CustomWebhookNotificationBlock(
+        name="etcd-flows", url=url, json_data=body, headers=headers, cookies=None, secrets=secrets
+    )
 
 
 def send_test_message(cluster: Cluster, receiver: AlertReceiver) -> None:

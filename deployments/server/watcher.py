@@ -33,10 +33,9 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.config.current_cluster import use_cluster
 from tasks.base.config.load import find_cluster_file
 from tasks.base.polling import NO_TIMEOUT, poll_for
-from tasks.errors import EtcdFlowsError, InputError
+from tasks.errors import InputError
 from tasks.health.incidents import is_about_members
 from tasks.machines.etcd.connect import find_reachable_members
-from tasks.machines.ssh.pool import close_unused_connections, keep_connections_open
 
 #: Seconds between two requests to a member.
 PROBE_SECONDS = 30.0
@@ -94,9 +93,9 @@ class WatchedState:
 def find_lost_members(cluster: Cluster) -> frozenset[str]:
     """Return the names of the members that do not respond, or have no leader; all if none can be asked."""
     try:
-        with use_cluster(cluster), keep_connections_open():
+        with use_cluster(cluster):
             members = find_reachable_members(cluster)
-    except EtcdFlowsError:
+    except Exception:  # noqa: BLE001 - the check finds the cause, and the other clusters have to stay watched
         return frozenset(member.name for member in cluster.members)
     return frozenset({*members.member_errors, *(status.name for status in members.statuses if not status.has_leader)})
 
@@ -133,7 +132,6 @@ class Watcher:
             lost = self._probes.pop(file).result()
             if file in self._states or not lost:  # a file that is added later may be for a cluster yet to be built
                 self._states[file] = self._states.get(file, WatchedState()).observe(lost, time.monotonic())
-        close_unused_connections()
         self._forget_ended_checks()
         with_incidents = {
             incident.cluster for incident in read_incidents(self.client) if is_about_members(incident.key)
@@ -175,7 +173,10 @@ class Watcher:
 
 
 def run_watcher(pool: str) -> None:
-    """Watch the clusters of a work pool until the process is ended; Prefect's settings are in the environment."""
+    """Watch the clusters of a work pool until the process is ended; Prefect's settings are in the environment.
+
+    SSH is used only for members whose client ports can't be reached, and its connections stay open.
+    """
     with get_client(sync_client=True) as client:
         watcher = Watcher(client, pool)
         for _ in poll_for(NO_TIMEOUT, interval=PROBE_SECONDS):

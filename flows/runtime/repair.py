@@ -26,15 +26,18 @@ def prepare_repair(verdict: Verdict) -> str:
     advice, cluster = verdict.advice, verdict.observation.cluster
     if not current_run().deployed or not cluster.hosts:
         return ""
-    from flows.runtime.prefect.repairs import end_waiting_repairs, start_repair
+    from flows.runtime.prefect.repairs import API_ERRORS, end_waiting_repairs, start_repair
 
-    if advice.is_healthy:
-        end_waiting_repairs()
-    if advice.flow != "replace-member":
-        return ""
-    if obstacle := _find_obstacle(verdict):
-        return f"The service does not start this repair: {OBSTACLE_TEXTS[obstacle]}."
-    start_repair(advice.members[0], str(advice.headline))
+    try:
+        if advice.is_healthy:
+            end_waiting_repairs()
+        if advice.flow != "replace-member":
+            return ""
+        if obstacle := _find_obstacle(verdict):
+            return f"The service does not start this repair: {OBSTACLE_TEXTS[obstacle]}."
+        start_repair(advice.members[0], str(advice.headline))
+    except API_ERRORS as error:  # the fault has to be reported all the same
+        return f"The service could not start this repair: a request to Prefect has failed ({type(error).__name__})."
     if cluster.repair == "automatic":
         return "The service has started this repair; another message follows when it has ended."
     return "The service has prepared this repair; the next message has its plan, and the link to approve it."
@@ -65,13 +68,15 @@ def _check_repair_is_due(cluster: Cluster, member: str) -> None:
     """Check the cluster again, and decide as the check has that started this run.
 
     Raises:
-        RunNotNeeded: The fault has gone.
+        RunNotNeeded: The fault has gone, or another run is dealing with it.
         Refused: The cluster needs a person now.
     """
     verdict = judge_cluster(inspect_health(cluster))
     obstacle = _find_obstacle(verdict)
     if obstacle == "healthy":
         raise RunNotNeeded("skipped: the fault has gone, and nothing was changed")
+    if lock_owner := verdict.observation.evidence.lock_owner:
+        raise RunNotNeeded(f"skipped: {lock_owner} is changing the hosts")
     if obstacle or verdict.advice.members != (member,):
         raise Refused(
             f"the service does not replace {member}: {OBSTACLE_TEXTS[obstacle or 'other-advice']}",

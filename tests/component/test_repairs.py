@@ -80,13 +80,14 @@ def service(etcd_release_dir: Path) -> Iterator[Service]:
         ]
         (site.directory / "clusters").mkdir()
         (site.directory / "backups").mkdir()
-        real = {
+        real: dict[str, Any] = {
             "hosts": hosts,
             "ssh": {"sudo": "none"},
             "etcd": {"release": {"source": str(etcd_release_dir), "cache": str(site.directory / "cache")}},
             "snapshots": {"stores": [{"name": "local", "directory": str(site.directory / "backups")}]},
         }
-        for name, settings in {"real": real, "other": {"endpoints": [f"http://127.0.0.1:{free_ports(1)[0]}"]}}.items():
+        other: dict[str, Any] = {"endpoints": [f"http://127.0.0.1:{free_ports(1)[0]}"]}
+        for name, settings in {"real": real, "other": other}.items():
             document = {"name": name, "receivers": [{"name": "oncall", "webhook": {"url": webhooks[name].url}}]}
             (site.directory / f"clusters/{name}.yaml").write_text(yaml.safe_dump(document | settings))
         site.run(*CLI, "bootstrap-cluster", "real")

@@ -5,10 +5,12 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import Any
 
+import httpx
 from prefect.client.orchestration import SyncPrefectClient, get_client
 from prefect.client.schemas.filters import FlowFilter, FlowRunFilter
-from prefect.client.schemas.objects import FlowRun
+from prefect.client.schemas.objects import FlowRun, State
 from prefect.context import FlowRunContext
+from prefect.exceptions import PrefectException
 from prefect.runtime import flow_run
 from prefect.states import Completed
 
@@ -17,10 +19,13 @@ from flows.declarations.deployments import DEFAULT_WORK_POOL, deployment_name
 from flows.runtime.prefect.pauses import read_pause_end
 from flows.runtime.prefect.recorders import SERVICE_TAG
 from flows.runtime.prefect.schedules import SKIPPED_STATE
+from flows.runtime.prefect.suspend import NOT_APPROVED_TAG
 from tasks.health.repair import REPAIR_INTERVAL, Replacement
 
-#: Seconds for which a repair waits for approval: until the next working day.
+#: Seconds for which a repair waits for approval.
 APPROVAL_SECONDS = 24 * 3600.0
+#: What the functions of this module raise if Prefect's API can't be used.
+API_ERRORS = (httpx.HTTPError, PrefectException)
 
 
 def is_started_by_service() -> bool:
@@ -40,9 +45,9 @@ def read_repair_history(cluster_name: str) -> tuple[bool, list[Replacement]]:
 
 
 def _has_wanted_to_replace(run: FlowRun) -> bool:
-    """Runs that have only shown a plan, were not needed, or were refused to a person, don't count."""
-    is_mistake = SERVICE_TAG not in run.tags and run.state_name in ("BadInput", "Refused")
-    return not (run.parameters.get("plan_only") or run.state_name == SKIPPED_STATE or is_mistake)
+    """Runs that have only shown a plan, were not needed, or were refused before they asked anybody, don't count."""
+    was_refused = run.state_name in ("BadInput", "Refused") and NOT_APPROVED_TAG not in run.tags
+    return not (run.parameters.get("plan_only") or run.state_name == SKIPPED_STATE or was_refused)
 
 
 def start_repair(member: str, reason: str) -> None:
@@ -67,7 +72,7 @@ def start_repair(member: str, reason: str) -> None:
 
 def end_waiting_repairs() -> None:
     """End the repairs of the current run's cluster that wait for approval."""
-    state = Completed(name=SKIPPED_STATE, message="skipped: the fault has gone, and nothing was changed")
+    state: State[Any] = Completed(name=SKIPPED_STATE, message="skipped: the fault has gone, and nothing was changed")
     with get_client(sync_client=True) as client:
         for run in _list_replacement_runs(client):
             if SERVICE_TAG in run.tags and run.state and run.state.is_paused():
