@@ -25,6 +25,8 @@ from typing import Any
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
+from nacl.exceptions import BadSignatureError
+from nacl.signing import VerifyKey
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.secrets import resolve_secret
@@ -40,6 +42,8 @@ _SIGNATURE_LINE_PATTERN = re.compile(
     rb'\{"signer": "(ed25519:[A-Za-z0-9+/]{43}=)", "signature": "([A-Za-z0-9+/]{86}==)"\}\n'
 )
 SIGNATURE_LINE_BYTES = 172
+#: libsodium verifies a manifest in a third of the time that OpenSSL takes, but is slower for a large segment.
+_MAX_LIBSODIUM_BYTES = 32 << 10
 _FINGERPRINT_CHARS = len("ed25519:") + 22
 _FINGERPRINT_OR_KEY_PATTERN = re.compile(r"ed25519:[A-Za-z0-9+/]{22}([A-Za-z0-9+/]{21}=)?")
 
@@ -111,9 +115,12 @@ def find_trusted_signer(name: str, content: bytes, signature: bytes, trusted: st
         trusted: Public keys separated by spaces, see :func:`load_trusted_public_keys`.
     """
     for key in (trusted or "").split():
-        with suppress(InvalidSignature, ValueError):
+        with suppress(BadSignatureError, InvalidSignature, ValueError):
             raw = base64.b64decode(key.partition(":")[2], validate=True)
-            Ed25519PublicKey.from_public_bytes(raw).verify(signature, _signed_message(name, content))
+            if len(content) <= _MAX_LIBSODIUM_BYTES:
+                VerifyKey(raw).verify(_signed_message(name, content), signature)
+            else:
+                Ed25519PublicKey.from_public_bytes(raw).verify(signature, _signed_message(name, content))
             return key
     return ""
 
