@@ -1,21 +1,28 @@
 """The requests and the time of commands with few and with many snapshots, in a bucket that responds after 30 ms.
 
-Target: at most 40 requests for each command, on a machine that has read the store before.
+Target: at most 40 requests for each command. Before retention removes anything, it also reads each record from the
+store itself.
 """
 
 from __future__ import annotations
 
 import subprocess
 from collections.abc import Iterator
-from contextlib import closing
 from pathlib import Path
 from statistics import median
+from typing import NamedTuple
 
 import pytest
 
-from tests.support.bench.backup_history import extend_history, run_cluster_with_bucket
+from tests.support.bench.backup_history import (
+    KEEP_ALL,
+    extend_history,
+    get_cache_file,
+    lose_all_data,
+    run_cluster_with_bucket,
+)
 from tests.support.bench.figures import describe_machine, publish_section
-from tests.support.bench.measure import MEASURING, RUNS, Meter, Timing
+from tests.support.bench.measure import MEASURING, RUNS, Meter
 from tests.support.etcd.loopback import CLI, NAMES, LoopbackCluster
 from tests.support.s3.fixtures import running_s3
 from tests.support.s3.proxy import FaultProxy, fault_proxy
@@ -23,59 +30,90 @@ from tests.support.s3.server import S3Server
 
 __all__ = ["running_s3"]
 
-SNAPSHOT_COUNTS = (30, 3000) if MEASURING else (3,)
+SNAPSHOT_COUNTS = (30, 3000) if MEASURING else (8,)
 DELAY_SECONDS = 0.03
 MAX_REQUESTS = 40
-PLANS = tuple(f"disaster-restore --snapshot {name} --plan" for name in ("latest", "ID"))
-COMMANDS = ("snapshot-backup", "check-cluster", *PLANS)
+RECORDS_PER_SNAPSHOT = 3
+REMOVING_BACKUP = "`snapshot-backup` that removes a snapshot"
 
 
-@pytest.fixture
-def proxy(running_s3: S3Server) -> Iterator[FaultProxy]:
-    with fault_proxy(running_s3.endpoint, running_s3.owner) as started:
-        yield started
+class Measurement(NamedTuple):
+    """The most requests of a command's runs, and their median seconds."""
+
+    requests: int
+    wall: float
+    cpu: float
 
 
-def measure_command(members: LoopbackCluster, proxy: FaultProxy, words: list[str]) -> tuple[int, Timing]:
-    """Return the number of requests of one run, and its timing."""
-    argv = [*CLI, words[0], str(members.file), *words[1:]]
-    members.etcdctl(NAMES[0], "put key value")  # otherwise, a backup has nothing to compare
-    proxy.clear()
-    proxy.add(delay=DELAY_SECONDS)
-    timing = Meter([]).measure(
-        lambda: subprocess.run(argv, cwd=members.root, env=members.environment(), capture_output=True, check=True)
-    )
-    return len(proxy.requests), timing
+def measure_commands(
+    members: LoopbackCluster, proxy: FaultProxy, snapshot_id: str
+) -> Iterator[tuple[str, Measurement]]:
+    """Yield the description and the figures of each command; the cluster has lost its data afterwards."""
+
+    def measure(command: str, *, runs: int = RUNS, has_cache: bool = True) -> Measurement:
+        verb, *options = command.split()
+        argv, counts, timings = [*CLI, verb, str(members.file), *options], [], []
+
+        def run() -> None:
+            result = subprocess.run(argv, cwd=members.root, env=members.environment(), capture_output=True, check=False)
+            assert result.returncode == 0, (result.stdout + result.stderr).decode()
+
+        for _ in range(runs):
+            if verb == "snapshot-backup":
+                members.etcdctl(NAMES[0], "put key value")  # otherwise, it has nothing to compare
+            if not has_cache:
+                get_cache_file(members).unlink()
+            proxy.clear()
+            proxy.add(delay=DELAY_SECONDS)
+            timings.append(Meter([]).measure(run))
+            counts.append(len(proxy.requests))
+        return Measurement(
+            max(counts), median(timing.wall for timing in timings), median(timing.cpu for timing in timings)
+        )
+
+    yield "`snapshot-backup`", measure("snapshot-backup")
+    yield "`check-cluster`", measure("check-cluster")
+    yield "`disaster-restore --snapshot ID --plan`", measure(f"disaster-restore --snapshot {snapshot_id} --plan")
+    latest = "disaster-restore --snapshot latest --plan"
+    yield f"`{latest}`", measure(latest)
+    kept_count = len(members.run("list", program=(*CLI, "snapshots"))["snapshots"])
+    members.file.write_text(members.file.read_text().replace(KEEP_ALL, f"last: {kept_count}"))
+    yield REMOVING_BACKUP, measure("snapshot-backup", runs=1)
+    assert proxy.find_requests("DELETE"), "retention has removed a snapshot"
+    lose_all_data(members)
+    yield "`disaster-restore --plan`, after all data is lost", measure("disaster-restore --plan")
+    yield f"`{latest}`, without the cache", measure(latest, has_cache=False)
 
 
 @pytest.mark.timeout(3600)
 def test_commands_need_few_requests_however_many_snapshots_there_are(
-    etcd_release_dir: Path, running_s3: S3Server, proxy: FaultProxy
+    etcd_release_dir: Path, running_s3: S3Server
 ) -> None:
-    bucket, rows, request_counts = running_s3.make_bucket(), list[str](), list[int]()
-    with (
-        run_cluster_with_bucket(etcd_release_dir, proxy.endpoint, bucket, running_s3.owner) as members,
-        closing(running_s3.store(bucket, members.name)) as store,
-    ):
-        for snapshot_count in SNAPSHOT_COUNTS:
-            extend_history(members.cluster, store, snapshot_count - 1)
-            proxy.clear()
-            snapshot_id = members.run("snapshot-backup")["snapshot"]  # also reads the new records
-            for command in COMMANDS:
-                words = command.replace("ID", snapshot_id).split()
-                counts, timings = zip(*(measure_command(members, proxy, words) for _ in range(RUNS)), strict=True)
-                wall, cpu = median(timing.wall for timing in timings), median(timing.cpu for timing in timings)
-                rows.append(f"| `{command}` | {snapshot_count:,} | {max(counts)} | {wall:.1f} | {cpu:.1f} |")
-                request_counts += counts
+    results = dict[tuple[str, int], Measurement]()
+    for snapshot_count in SNAPSHOT_COUNTS:
+        bucket = running_s3.make_bucket()
+        with (
+            fault_proxy(running_s3.endpoint, running_s3.owner) as proxy,
+            run_cluster_with_bucket(etcd_release_dir, proxy.endpoint, bucket, running_s3.owner) as members,
+        ):
+            extend_history(members, running_s3, bucket, snapshot_count - 1)
+            snapshot_id = members.run("snapshot-backup")["snapshot"]
+            for command, measurement in measure_commands(members, proxy, snapshot_id):
+                results[command, snapshot_count] = measurement
     publish_section(
         "Commands with many snapshots",
         [
-            f"Encrypted backups, each with a bundle and two marks, in a bucket that responds after "
-            f"{DELAY_SECONDS * 1000:.0f} ms. The machine has read it before, and retention removes nothing; "
-            f"{describe_machine()}.\n",
+            "Encrypted backups, each with a bundle and two marks, in a bucket that responds after "
+            f"{DELAY_SECONDS * 1000:.0f} ms. Flows write metrics, and the machine has read the bucket before. Before "
+            f"retention removes anything, it reads each record again; {describe_machine()}.\n",
             "| command | snapshots | requests | seconds, median | CPU seconds |",
             "|---|---|---|---|---|",
-            *sorted(rows, key=lambda row: row.split("|")[1]),
+            *(
+                f"| {command} | {count:,} | {result.requests:,} | {result.wall:.1f} | {result.cpu:.1f} |"
+                for (command, count), result in sorted(results.items())
+            ),
         ],
     )
-    assert 0 < min(request_counts) <= max(request_counts) <= MAX_REQUESTS
+    for (command, count), result in results.items():
+        reading_again = MAX_REQUESTS + RECORDS_PER_SNAPSHOT * count if command == REMOVING_BACKUP else 0
+        assert 0 < result.requests <= MAX_REQUESTS + reading_again, (command, count)
