@@ -1,7 +1,8 @@
-"""Retention keeps the source of an unfinished restore, of which it learns only from the hosts."""
+"""What retention learns only from the hosts: the source of an unfinished restore, and that it is too old for them."""
 
 from __future__ import annotations
 
+from hashlib import sha256
 from pathlib import Path
 
 import pytest
@@ -36,3 +37,24 @@ def test_the_source_is_kept_until_the_restore_is_given_up(etcd_release_dir: Path
 
         members.run("prune-data-dirs", "--keep", "0", "--confirm", "demo")
         assert prune_and_explain() == ["no rule keeps it"]
+
+
+def test_a_host_with_a_newer_record_gets_backups_but_no_change_or_removal(etcd_release_dir: Path) -> None:
+    with run_loopback_cluster(etcd_release_dir, VERSIONS[0], {}, KEEP_ONE) as members:
+        first = members.run("snapshot-backup")["snapshot"]
+        (record,) = Path(members.cluster.host(NAMES[0]).paths.data_dir).glob("*/timeline.json")
+        (roots_copy,) = (members.root / NAMES[0]).rglob(f"{sha256(record.read_bytes()).hexdigest()}.json")
+        newer = record.read_bytes().replace(b"{", b'{"format": "etcd-flows-timeline/2",', 1)
+        record.write_bytes(newer)
+        roots_copy.with_stem(sha256(newer).hexdigest()).write_bytes(newer)
+
+        refusal = f"a newer release has written the timeline of the data on {NAMES[0]}"
+        for command in (
+            f"disaster-restore --snapshot {first} --confirm demo",
+            "prune-data-dirs --keep 0 --confirm demo",
+        ):
+            assert refusal in str(members.run(*command.split(), code=3))
+        assert refusal in str(members.run("check-cluster", code=3))
+        backup = members.run("snapshot-backup", code=1)
+        assert refusal in str(backup)
+        assert {path.stem for path in members.root.glob("backups/demo/manifests/*")} == {first, backup["snapshot"]}

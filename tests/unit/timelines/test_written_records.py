@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import nullcontext
 from dataclasses import asdict, replace
 from datetime import UTC, datetime
 from typing import Any
@@ -28,6 +29,7 @@ from tasks.machines.hosts.lock import LockOwner, new_lock_owner
 from tasks.machines.install.data_dirs import WriteStateFile, build_state_file
 from tasks.machines.install.identity import find_cluster_uuid, timeline_to_sign
 from tasks.machines.timelines.host_timelines import (
+    check_record_formats,
     confirm_records,
     find_majority_timeline,
     find_timeline_record,
@@ -153,6 +155,18 @@ def test_a_record_without_roots_copy_counts_only_with_a_majority(hosts: int, cou
     facts = {host.name: make_member_facts(host, record="", unconfirmed_record=record) for host in HOSTS[:hosts]}
     confirmed = confirm_records(facts, CLUSTER.quorum)
     assert (find_timeline_record(confirmed.values(), CURRENT_TIMELINE.number) is not None) is counts
+
+
+@pytest.mark.parametrize(
+    ("field", "hosts", "is_refused"),
+    [("record", 1, True), ("unconfirmed_record", 1, False), ("unconfirmed_record", 2, True)],
+)
+def test_a_record_of_a_newer_format_is_refused_if_it_would_count(field: str, hosts: int, is_refused: bool) -> None:
+    records = {"record": "", field: '{"format": "etcd-flows-timeline/2"}'}
+    facts = {host.name: make_member_facts(host) for host in HOSTS}
+    facts |= {host.name: make_member_facts(host, **records) for host in HOSTS[:hosts]}  # type: ignore[arg-type]
+    with pytest.raises(Refused, match="too old to read it") if is_refused else nullcontext():
+        check_record_formats(facts, CLUSTER.quorum)
 
 
 @pytest.mark.parametrize(("second_record", "third_member"), [("etcd-02", "etcd-03"), ("etcd-03", "etcd-02")])
