@@ -30,12 +30,12 @@ from tasks.data.cluster.needs import check_needs
 from tasks.data.cluster.state import ClusterState
 from tasks.data.kubernetes.api_server import plan_api_repair
 from tasks.errors import raise_if_errors
+from tasks.health.preflight import add_waiver_notes, check_preflight_passed
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.install.binaries import with_installed_version
 from tasks.machines.pki.authority import CertificateAuthority, load_ca_without_key
 from tasks.machines.plans.model import Phase, Plan, Stage, make_plan
 from tasks.machines.plans.render import publish_plan
-from tasks.machines.preflight.run import add_waiver_notes, check_preflight_passed
 from tasks.operations.bootstrap import checks, phases
 from tasks.operations.bootstrap.changes import diff_against_cluster_file
 from tasks.operations.control_plane.phases import replace_lost_nodes

@@ -23,11 +23,10 @@ from tasks.data.cluster.locking import cluster_lock
 from tasks.data.cluster.needs import check_needs
 from tasks.data.cluster.state import ClusterState
 from tasks.errors import InputError
+from tasks.health.preflight import add_waiver_notes, check_preflight_passed, list_blocking_checks
 from tasks.machines.plans.executor import stop_with_state
 from tasks.machines.plans.model import Plan, Stage, make_plan
 from tasks.machines.plans.render import publish_plan
-from tasks.machines.preflight.checks import WAIVABLE_CHECKS
-from tasks.machines.preflight.run import add_waiver_notes, check_preflight_passed
 from tasks.operations.bootstrap.checks import run_preflight_for_plan
 from tasks.operations.monitoring.targets import update_prometheus_targets
 from tasks.operations.restore import phases
@@ -114,7 +113,7 @@ def build_snapshot_request(cluster: Cluster, options: BootstrapCluster) -> Snaps
     name = options.from_snapshot
     if not name:
         # Without a snapshot, the safety snapshot is still taken before a full database is compacted.
-        overrides = {*options.accept} - {Override.NO_SAFETY_SNAPSHOT, Override.EMPTY_CLUSTER, *WAIVABLE_CHECKS}
+        overrides = {*options.accept} - {Override.NO_SAFETY_SNAPSHOT, Override.EMPTY_CLUSTER, *list_blocking_checks()}
         if options.from_cluster or options.store or options.trust_signers or options.clone or overrides:
             raise InputError(
                 Message(

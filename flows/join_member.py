@@ -27,12 +27,12 @@ from tasks.data.cluster.locking import cluster_lock
 from tasks.data.cluster.needs import check_needs
 from tasks.data.cluster.state import ClusterState
 from tasks.health.advice.live import check_has_newest_data
+from tasks.health.preflight import add_waiver_notes, check_preflight_passed
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.install.binaries import with_installed_version
 from tasks.machines.pki.authority import load_ca_without_key
 from tasks.machines.plans.model import Phase, Plan, Stage, make_plan
 from tasks.machines.plans.render import publish_plan
-from tasks.machines.preflight.run import add_waiver_notes, check_preflight_passed
 from tasks.operations.membership import join_phases as phases
 from tasks.operations.membership.checks import check_host_reachable, find_host
 from tasks.operations.membership.host_users import add_host_users

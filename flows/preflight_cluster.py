@@ -14,7 +14,7 @@ from flows.runtime.cluster_flow import cluster_flow
 from tasks.base.config.cluster import Cluster
 from tasks.base.run import task
 from tasks.data.cluster.facts import gather_facts
-from tasks.machines.preflight.run import run_preflight_checks
+from tasks.health.preflight import run_preflight_checks
 
 inspect_hosts = task("inspect-hosts")(gather_facts)
 

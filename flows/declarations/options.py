@@ -204,7 +204,7 @@ def preflight_accept_option(*overrides: Override) -> Any:
     """Like :func:`accept_option`, for a flow with preflight checks, which can be overridden, too."""
 
     def list_choices() -> list[str]:
-        preflight_checks = resolve_name("tasks.machines.preflight.checks:WAIVABLE_CHECKS")
+        preflight_checks = resolve_name("tasks.health.preflight:list_blocking_checks")()
         return [*(override.value for override in overrides), *preflight_checks]
 
     return replace(accept_option(), choices=list_choices)

@@ -20,8 +20,8 @@ from tasks.base.run import task
 from tasks.data.cluster.facts import gather_certificate_facts
 from tasks.data.cluster.member_status import require_healthy_members
 from tasks.data.cluster.state import ClusterState
+from tasks.health.preflight import add_waiver_notes
 from tasks.machines.plans.model import Outcome, Plan
-from tasks.machines.preflight.run import add_waiver_notes
 from tasks.machines.timelines.previous_copies import DataComparison
 from tasks.operations.monitoring.targets import update_prometheus_targets
 from tasks.operations.restore.loss import RestoredOrigin, compute_loss

@@ -16,8 +16,9 @@ from tasks.health.observe import Observation
 Facts = TypeVarTuple("Facts")
 
 #: Who runs a check. ``members`` and ``stores`` together are check-cluster and ``status``; the checks of ``stores`` ask
-#: no host or member, so that the overview page can repeat them after each backup.
-Selection = Literal["members", "stores"]
+#: no host or member, so that the overview page can repeat them after each backup. ``preflight`` is for hosts that
+#: get a member, and ``member-host`` that part of it without which an existing member would not start on any data.
+Selection = Literal["members", "stores", "preflight", "member-host"]
 
 
 @dataclass(frozen=True, eq=False)
@@ -67,6 +68,17 @@ class Check(Generic[*Facts]):
 
 
 AnyCheck = Check[*tuple[Any, ...]]
+
+
+def preflight_check(
+    check_id: str,
+    reads: Callable[[Observation], Iterable[tuple[*Facts]]],
+    judge: Callable[[*Facts], Finding | Iterable[Finding]],
+    *other_selections: Selection,
+) -> Check[*Facts]:
+    """Declare a check whose errors refuse the flows that set up members, unless the operator accepts them by name."""
+    flows = ("bootstrap-cluster", "add-member", "replace-member")
+    return Check(check_id, reads, judge, selections=("preflight", *other_selections), blocks=flows)
 
 
 class CheckResult(NamedTuple):

@@ -19,6 +19,8 @@ from tasks.health.advice.evidence import Evidence
 from tasks.health.advice.model import Advice
 from tasks.machines.etcd.members import ClusterView
 from tasks.machines.hosts.facts import HostFacts
+from tasks.machines.preflight.connectivity import ConnectionResult
+from tasks.machines.preflight.probe import HostProbe
 
 T = TypeVar("T")
 
@@ -33,6 +35,7 @@ class Observation:
             ``client`` is the cluster file's ``client_certificate``, with which this machine logs in at that member.
         restart_hook_findings: Read together with the facts, since a run that is restarting members may end soon.
         catalogs: The catalogs of the stores that could be read, with this cluster's snapshots.
+        probes: Only for a preflight; likewise ``connections``, each host's attempts to reach the others.
         is_deep: Compare all data, even if that stalls the clients of a large database.
         known_facts: The result of each :func:`fact` that was read.
     """
@@ -41,6 +44,8 @@ class Observation:
     cert_expiries: Mapping[str, Mapping[str, datetime | None]] = field(default_factory=dict)
     restart_hook_findings: tuple[Finding, ...] = ()
     catalogs: Sequence[Catalog] = ()
+    probes: Mapping[str, HostProbe] = field(default_factory=dict)
+    connections: Mapping[str, Sequence[ConnectionResult]] = field(default_factory=dict)
     is_deep: bool = False
     known_facts: dict[Callable[..., Any], Any] = field(default_factory=dict)
     fact_locks: dict[Callable[..., Any], threading.Lock] = field(default_factory=dict)
@@ -117,6 +122,13 @@ def each_host(observation: Observation) -> Iterator[tuple[Host, HostFacts]]:
     for host in observation.cluster.hosts:
         if host.name in observation.facts:
             yield host, observation.facts[host.name]
+
+
+def each_probed_host(observation: Observation) -> Iterator[tuple[Cluster, Host, HostFacts, HostProbe]]:
+    """Yield each host that a preflight has probed."""
+    for host, facts in each_host(observation):
+        if host.name in observation.probes:
+            yield observation.cluster, host, facts, observation.probes[host.name]
 
 
 def responding_members(observation: Observation) -> Iterator[tuple[Cluster, Mapping[str, ClusterView]]]:

@@ -19,8 +19,8 @@ from tasks.machines.parallel import ContextThreadPool
 
 #: Modules of checks, causes before their symptoms: reports name the first problem. Any other module comes last.
 _CAUSES_FIRST = (
-    *("hosts", "clocks", "disks", "members", "latency", "hooks", "voters", "kubernetes", "certificates", "restart"),
-    *("network", "replacement", "data", "backups", "retention", "restorability", "restore", "monitoring", "drift"),
+    *("hosts", "machines", "clocks", "disks", "members", "latency", "hooks", "voters", "kubernetes", "certificates"),
+    *("restart", "network", "replacement", "data", "backups", "retention", "restorability", "restore"),
 )
 
 

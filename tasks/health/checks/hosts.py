@@ -97,7 +97,12 @@ def _clock_findings(observation: Observation) -> Iterator[Finding]:
 
 CHECKS = (
     Check(
-        "reachable", everything, _reachability_findings, error_breaks=(SURVIVES,), repeats_advice=_is_advised_to_unblock
+        "reachable",
+        everything,
+        _reachability_findings,
+        selections=("members", "preflight"),
+        error_breaks=(SURVIVES,),
+        repeats_advice=_is_advised_to_unblock,
     ),
     Check(
         "service",
@@ -108,7 +113,7 @@ CHECKS = (
         repeats_advice=_is_advised_to_start,
     ),
     Check("disk", each_host, _disk_finding, error_breaks=(SURVIVES,)),
-    Check("data-dir/package", each_host, _purge_findings),
+    Check("data-dir/package", each_host, _purge_findings, selections=("members", "preflight")),
     Check("settings", each_host, _forced_cluster_findings, error_breaks=(SURVIVES,)),
     Check("clock", everything, _clock_findings),
 )

@@ -1,8 +1,9 @@
-"""Whether the hosts of serving members are usable, and accept new connections from clients and from each other."""
+"""Whether the members have their addresses and ports, and accept new connections from clients and from each other."""
 
 from __future__ import annotations
 
 import socket
+from collections.abc import Iterator
 
 from tasks.base.config.cluster import Host
 from tasks.base.findings import Finding
@@ -10,11 +11,18 @@ from tasks.base.output.promises import CAN_BE_RESTORED, SERVES, SURVIVES
 from tasks.data.cluster.faults import describe_wrong_ports
 from tasks.data.cluster.member_probe import describe_refused_handshakes, try_handshakes
 from tasks.data.cluster.state import ClusterState
-from tasks.health.model import Check
-from tasks.health.observe import healthy_state
+from tasks.health.model import Check, preflight_check
+from tasks.health.observe import Observation, each_probed_host, everything, healthy_state
+from tasks.health.preflight import member_host_errors
 from tasks.machines.etcd.members import cluster_with_running_settings
 from tasks.machines.parallel import ContextThreadPool
-from tasks.machines.preflight.checks import member_host_errors
+from tasks.machines.preflight.firewall import firewall_findings
+from tasks.machines.preflight.network import (
+    address_findings,
+    connectivity_findings,
+    name_resolution_findings,
+    port_findings,
+)
 from tasks.machines.preflight.run import blocked_peer_findings, probe_all_connections, probe_hosts_of_members
 
 #: A firewall that drops the connections of this machine is common, and must not make the check slow.
@@ -106,7 +114,25 @@ def _wrong_peer_port_findings(state: ClusterState) -> list[Finding]:
     ]
 
 
+def _firewall_findings(observation: Observation) -> Iterator[Finding]:
+    blocked_names = {
+        attempt.target.host
+        for attempts in observation.connections.values()
+        for attempt in attempts
+        if attempt.target.kind == "peer" and attempt.outcome in ("timeout", "no-route")
+    }
+    for _, host, _, probe in each_probed_host(observation):
+        yield from firewall_findings(host, probe.firewalls, host.name in blocked_names)
+
+
 CHECKS = (
+    preflight_check("ports", each_probed_host, port_findings, "member-host"),
+    preflight_check("addresses", each_probed_host, address_findings, "member-host"),
+    preflight_check("firewall", everything, _firewall_findings),
+    preflight_check("names", lambda observation: [(observation.cluster, observation.probes)], name_resolution_findings),
+    preflight_check(
+        "connectivity", lambda observation: [(observation.cluster, observation.connections, ())], connectivity_findings
+    ),
     Check(
         "preflight",
         healthy_state,

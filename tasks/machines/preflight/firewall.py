@@ -113,12 +113,12 @@ def firewall_findings(host: Host, firewalls: Mapping[str, Firewall], is_peer_por
     for firewall, ports in ports_by_firewall.items():
         closed_ports = [port for port in ports if not firewall.opens(port.number)]
         if not closed_ports:
-            yield Finding("ok", "firewall", f"{firewall.description} has rules for {_format_ports(ports)}", host.name)
+            yield Finding.ok(f"{firewall.description} has rules for {_format_ports(ports)}", host=host.name)
             continue
         is_error = is_peer_port_blocked and any(port.purpose == "peers" for port in closed_ports)
         text = f"{firewall.description} is active, and has no rule for {_format_ports(closed_ports)}"
         command = _format_open_command(firewall, [port.number for port in closed_ports])
-        yield Finding("error" if is_error else "warning", "firewall", text, host.name, f"run there: `{command}`")
+        yield Finding.of("error" if is_error else "warning", text, f"run there: `{command}`", host=host.name)
 
 
 def _format_ports(ports: Sequence[ExposedPort]) -> str:

@@ -29,12 +29,6 @@ _FAILURE_TEXTS = {
 }
 
 
-def port_and_address_findings(host: Host, facts: HostFacts, probe: HostProbe) -> Iterator[Finding]:
-    """Checks of one host that don't depend on the others."""
-    yield from _port_findings(host, facts, probe)
-    yield from _address_findings(host, probe)
-
-
 def _list_listen_addresses(host: Host) -> list[tuple[str, int]]:
     """All addresses and ports on which etcd will listen."""
     listeners = [listen_address_and_port(host, kind) for kind in PORT_KINDS]
@@ -48,15 +42,16 @@ def _list_listen_addresses(host: Host) -> list[tuple[str, int]]:
     ]
 
 
-def _port_findings(host: Host, facts: HostFacts, probe: HostProbe) -> Iterator[Finding]:
+def port_findings(_cluster: Cluster, host: Host, facts: HostFacts, probe: HostProbe) -> Iterator[Finding]:
+    """Yield the ports of the member that another process uses."""
     if probe.sockets is None:
-        yield Finding("warning", "ports", "/proc/net/tcp can't be read, so ports in use are unknown", host.name)
+        yield Finding.warning("/proc/net/tcp can't be read, so ports in use are unknown", host=host.name)
         return
     sockets = find_taken_ports(host, facts, probe.sockets)
     if not sockets:
         ports = ", ".join(str(port) for port in (host.client_port, host.peer_port, host.metrics_port))
         state = "used by the member" if facts.service.running else "free"
-        yield Finding("ok", "ports", f"{ports}: {state}", host.name)
+        yield Finding.ok(f"{ports}: {state}", host=host.name)
     for socket in sockets:
         endpoint = f"{bracket_ipv6(socket.address)}:{socket.port}"
         text = f"{endpoint} is in use by {socket.holder}"
@@ -65,7 +60,7 @@ def _port_findings(host: Host, facts: HostFacts, probe: HostProbe) -> Iterator[F
             remedy += ", or use another host; leave that etcd running, others may depend on it"
         elif is_service_name(socket.unit):
             remedy += f"; or, only if nobody needs {socket.unit}: {format_disable_command(socket.unit)}"
-        yield Finding("error", "ports", text, host.name, remedy)
+        yield Finding.error(text, remedy, host=host.name)
 
 
 def find_taken_ports(host: Host, facts: HostFacts, sockets: Iterable[ListeningSocket]) -> list[ListeningSocket]:
@@ -97,23 +92,20 @@ def _port_setting(host: Host, port: int) -> str:
     return {host.client_port: "client_port", host.peer_port: "peer_port"}.get(port, "metrics_port")
 
 
-def _address_findings(host: Host, probe: HostProbe) -> Iterator[Finding]:
+def address_findings(_cluster: Cluster, host: Host, _facts: HostFacts, probe: HostProbe) -> Iterator[Finding]:
+    """Yield the addresses of the member that the host does not have."""
     if probe.addresses is None:
-        yield Finding("warning", "addresses", "the host's own addresses are unknown", host.name)
+        yield Finding.warning("the host's own addresses are unknown", host=host.name)
         return
     settings_by_address = find_missing_addresses(host, probe.addresses)
     for text, keys in settings_by_address.items():
         listed_addresses = ", ".join(sorted(probe.addresses - {"127.0.0.1", "::1"})[:6]) or "none"
         remedy = f"correct `address`, or set {' and '.join(keys)}, for {host.name}"
-        yield Finding(
-            "error",
-            "addresses",
-            f"{text} is not an address of this host (it has {listed_addresses})",
-            host.name,
-            remedy,
+        yield Finding.error(
+            f"{text} is not an address of this host (it has {listed_addresses})", remedy, host=host.name
         )
     if not settings_by_address:
-        yield Finding("ok", "addresses", "all are on the host", host.name)
+        yield Finding.ok("all are on the host", host=host.name)
 
 
 def find_missing_addresses(host: Host, host_addresses: Iterable[str]) -> dict[str, list[str]]:
@@ -141,7 +133,7 @@ def name_resolution_findings(cluster: Cluster, probes: Mapping[str, HostProbe]) 
             if not is_ip_address(address)
         }
         if member_names and not findings:
-            findings.append(Finding("ok", "names", f"{', '.join(sorted(member_names))}: correct", name))
+            findings.append(Finding.ok(f"{', '.join(sorted(member_names))}: correct", host=name))
         yield from findings
 
 
@@ -155,10 +147,10 @@ def _host_name_findings(
         remedy = f"correct {name} in DNS or in /etc/hosts of {source}, or use an IP address in the cluster file"
         if lookup is None:
             text = f"there is no getent, so {name} can't be checked"
-            yield Finding("warning", "names", text, source, "")
+            yield Finding.warning(text, host=source)
         elif not lookup.addresses:
             why = "the resolver did not respond in time" if lookup.code in (124, 137) else "unknown there"
-            yield Finding("error", "names", f"{name} ({host.name}) does not resolve: {why}", source, remedy)
+            yield Finding.error(f"{name} ({host.name}) does not resolve: {why}", remedy, host=source)
         else:
             yield from _resolved_address_findings(host, name, lookup.addresses, source, probes, remedy)
 
@@ -171,16 +163,16 @@ def _resolved_address_findings(
     if any(address.is_loopback for address in resolved):
         if source != host.name:
             text = f"{resolution}: that is this host itself, not {host.name}"
-            yield Finding("error", "names", text, source, remedy)
+            yield Finding.error(text, remedy, host=source)
         elif not get_host_kind(host).permits_shared_machine:
             text = f"{resolution}: other hosts would get a different address"
             remedy = f"remove {name} from the line with that loopback address in /etc/hosts"
-            yield Finding("warning", "names", text, source, remedy)
+            yield Finding.warning(text, remedy, host=source)
         return
     host_addresses = probes[host.name].addresses if host.name in probes else None
     if host_addresses is not None and not {str(address) for address in resolved} & host_addresses:
         text = f"{resolution}, which is not an address of {host.name} (NAT, or the wrong machine)"
-        yield Finding("warning", "names", text, source, remedy)
+        yield Finding.warning(text, remedy, host=source)
 
 
 def connectivity_findings(
@@ -231,13 +223,11 @@ def _source_findings(
             ports = " and ".join(_PORT_USERS[kind] for kind in unknown)
             text = f"whether it reaches {other_host.name}'s port for {ports} is unknown"
             remedy = f"this needs bash on {host.name}, and a response from {other_host.name}"
-            findings.append(Finding("warning", "connectivity", text, host.name, remedy))
+            findings.append(Finding.warning(text, remedy, host=host.name))
     if other_hosts and not findings:
         slowest = max((connection.ms for connection in connections if connection.ms is not None), default=None)
         timing = f", in {slowest:.1f} ms at most" if slowest is not None else ""
-        findings.append(
-            Finding("ok", "connectivity", f"reaches {plural(len(other_hosts), 'other member')}{timing}", host.name)
-        )
+        findings.append(Finding.ok(f"reaches {plural(len(other_hosts), 'other member')}{timing}", host=host.name))
     yield from findings
 
 
@@ -262,7 +252,7 @@ def _unreachable_finding(
         remedy = f"correct the MTU between {host.name} and {other_host.name}, or lower it on their network interfaces"
     if not blocked:
         remedy = f"if etcd is still running on {other_host.name}, {remedy}"
-    return Finding("error" if is_peer_blocked else "warning", "connectivity", text, host.name, remedy)
+    return Finding.of("error" if is_peer_blocked else "warning", text, remedy, host=host.name)
 
 
 def _round_trip_findings(cluster: Cluster, connections: Sequence[ConnectionResult]) -> Iterator[Finding]:
@@ -282,7 +272,7 @@ def _round_trip_findings(cluster: Cluster, connections: Sequence[ConnectionResul
         f"a round trip from {connection.source} to {connection.target.host} takes {ms:.0f} ms; etcd.heartbeat_ms is "
         f"{heartbeat}, etcd.election_ms {election}: the leader may change even when nothing is wrong"
     )
-    yield Finding("warning", "connectivity", text, None, advise_timeouts(cluster, ms))
+    yield Finding.warning(text, advise_timeouts(cluster, ms))
 
 
 def advise_timeouts(cluster: Cluster, round_trip_ms: float) -> str:

@@ -1,62 +1,23 @@
-"""The preflight checks of all hosts. Nothing is changed."""
+"""The probes of all hosts, and their attempts to connect to each other. Nothing is changed."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
 from tasks.base.config.cluster import Cluster, Host
 from tasks.base.findings import Finding
 from tasks.base.messages import Message, Options
-from tasks.base.output.artifacts import publish_blocks
-from tasks.base.output.blocks import Notes, Text
-from tasks.base.output.findings import findings_table, format_remedies
-from tasks.base.output.progress import emit, emit_blocks, report_phase
-from tasks.base.output.units import plural
 from tasks.base.overrides import Override
 from tasks.base.run import Pending, task
-from tasks.errors import EtcdFlowsError, Refused, raise_if_errors
+from tasks.errors import Refused
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.parallel import ErrorsByHost, run_on_hosts
-from tasks.machines.plans.model import Plan
-from tasks.machines.preflight.checks import apply_waivers, preflight_errors, preflight_findings, waived_check_notes
 from tasks.machines.preflight.connectivity import ConnectionResult, MemberPort, list_member_ports, probe_connections
 from tasks.machines.preflight.network import connectivity_findings
 from tasks.machines.preflight.probe import HostProbe, ProbeQuery, run_host_probe
 from tasks.machines.ssh.errors import is_transient_host_error
 from tasks.machines.ssh.shell import open_shell
-
-
-@task("preflight-checks")
-def run_preflight_checks(
-    cluster: Cluster, facts: Mapping[str, HostFacts], errors: Mapping[str, EtcdFlowsError], waive: Iterable[str]
-) -> tuple[Finding, ...]:
-    """Run all preflight checks, and publish their findings as an artifact of the run.
-
-    There are none if another tool has set up etcd.
-
-    Args:
-        facts: The facts of the hosts that respond, by name.
-        errors: The errors of the other hosts; each becomes a finding.
-        waive: Names of the checks whose errors are accepted.
-    """
-    if cluster.is_externally_managed:
-        return ()
-    with report_phase("check the hosts before anything is changed"):
-        queries = {
-            name: ProbeQuery.for_host(cluster, cluster.host(name), host_facts) for name, host_facts in facts.items()
-        }
-        probes, probe_errors = run_on_hosts(
-            map(cluster.host, facts), lambda host: probe_host.submit(queries[host.name])
-        )
-        connections = probe_all_connections(cluster, facts)
-    findings = apply_waivers(preflight_findings(cluster, facts, probes, connections, {**errors, **probe_errors}), waive)
-    blocks = (
-        findings_table(findings, all_hosts=[host.name for host in cluster.hosts]),
-        Notes(format_remedies(cluster.name, findings)),
-    )
-    publish_blocks("preflight", cluster.name, blocks, f"Preflight of {cluster.name}")
-    return findings
 
 
 def probe_hosts_of_members(
@@ -72,29 +33,6 @@ def probe_hosts_of_members(
     return probes, errors
 
 
-def log_preflight_findings(cluster: Cluster, findings: tuple[Finding, ...]) -> None:
-    """Show all findings except those that are ok."""
-    problems = [finding for finding in findings if finding.level != "ok"]
-    passed_count = len(findings) - len(problems)
-    if not problems:
-        emit("detail", f"preflight: {plural(passed_count, 'check')}, all passed")
-        return
-    summary = Text(f"preflight: {plural(passed_count, 'check')} passed; review these:", "warning")
-    remedies = format_remedies(cluster.name, [finding for finding in problems if finding.level != "error"])
-    emit_blocks("warning", [summary, findings_table(problems), Notes(remedies)])
-
-
-def check_preflight_passed(findings: Iterable[Finding], host_errors: Iterable[EtcdFlowsError] = ()) -> None:
-    """Raise all errors that the preflight checks have found, together with those of hosts that could not be checked."""
-    errors = [*host_errors, *preflight_errors(findings)]
-    raise_if_errors(errors, "preflight checks failed; nothing was changed on any host")
-
-
-def add_waiver_notes(plan: Plan, findings: Iterable[Finding]) -> Plan:
-    """Add the waived checks to the plan's notes. Its steps, and so its digest, stay the same."""
-    return replace(plan, notes=(*plan.notes, *waived_check_notes(findings)))
-
-
 def blocked_peer_findings(
     cluster: Cluster, facts: Mapping[str, HostFacts], serving_names: Collection[str] = ()
 ) -> list[Finding]:
@@ -105,7 +43,7 @@ def blocked_peer_findings(
             functions.
     """
     findings = connectivity_findings(cluster, probe_all_connections(cluster, facts), serving_names)
-    return [finding for finding in findings if finding.level == "error" and finding.check == "connectivity"]
+    return [finding for finding in findings if finding.level == "error"]
 
 
 def blocked_peer_errors(

@@ -22,11 +22,11 @@ from tasks.health.advice.diagnoses import diagnose
 from tasks.health.advice.evidence import Evidence
 from tasks.health.advice.live import diagnose_cluster, find_lock_owner
 from tasks.health.advice.newest_backup import find_newest_backup
+from tasks.health.preflight import check_preflight_passed, log_preflight_findings, run_preflight_checks
 from tasks.machines.install.actions import WriteConfig
 from tasks.machines.install.replaced_settings import list_reverted_settings
 from tasks.machines.pki.authority import load_ca_without_key
 from tasks.machines.plans.model import Plan
-from tasks.machines.preflight.run import check_preflight_passed, log_preflight_findings, run_preflight_checks
 from tasks.machines.timelines import rules
 from tasks.operations.shared_steps.users import UserPlan
 

@@ -26,6 +26,7 @@ from tasks.data.cluster.quorum import Quorum
 from tasks.data.cluster.state import ClusterState
 from tasks.errors import Refused, raise_if_errors
 from tasks.health.advice.live import diagnose_cluster
+from tasks.health.preflight import log_preflight_findings, member_host_errors, run_preflight_checks
 from tasks.machines.etcd.members import MemberListEntry, cluster_with_running_settings
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.hosts.service_logs import find_unassignable_address
@@ -36,13 +37,7 @@ from tasks.machines.pki.authority import CertificateAuthority
 from tasks.machines.pki.plan import PkiPlan, plan_certificates
 from tasks.machines.pki.writing import is_issuing_peer_cert
 from tasks.machines.plans.model import AuthorityChange, Phase, Step
-from tasks.machines.preflight.checks import member_host_errors
-from tasks.machines.preflight.run import (
-    blocked_peer_errors,
-    log_preflight_findings,
-    probe_hosts_of_members,
-    run_preflight_checks,
-)
+from tasks.machines.preflight.run import blocked_peer_errors, probe_hosts_of_members
 from tasks.machines.timelines import rules
 from tasks.machines.timelines.host_timelines import get_state_file, running_timeline_number
 from tasks.machines.timelines.record import Timeline, timeline_data_dir

@@ -9,8 +9,8 @@ from typing import Any
 from tasks.base.config.cluster import Cluster, Host
 from tasks.base.findings import Finding
 from tasks.errors import EtcdFlowsError
+from tasks.health.preflight import judge_hosts, observe_hosts
 from tasks.machines.hosts.facts import DataDirFact, HostFacts, ServiceFact
-from tasks.machines.preflight.checks import preflight_findings
 from tasks.machines.preflight.connectivity import ConnectionResult, MemberPort, list_member_ports
 from tasks.machines.preflight.probe import HostProbe, NameLookup, PathProbe, dirs_to_be_written
 
@@ -88,8 +88,10 @@ class PreflightScenario:
         changes = self.outcomes.get((name, target.host, target.kind), {})
         return replace(ConnectionResult(name, target, "connected", 0.4), **changes)
 
-    def findings(self) -> tuple[Finding, ...]:
-        return tuple(preflight_findings(self.cluster, self.facts, self.probes, self.connection_results(), self.errors))
+    def findings(self, *accept: str) -> tuple[Finding, ...]:
+        return judge_hosts(
+            observe_hosts(self.cluster, self.facts, self.probes, self.connection_results(), self.errors), accept
+        )
 
     def problems(self) -> list[Finding]:
         """The findings that are not ok."""

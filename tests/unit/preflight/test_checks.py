@@ -10,16 +10,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tasks.base.config.cluster import Cluster
-from tasks.base.findings import Finding, FindingLevel, worst_finding_level
-from tasks.errors import HostUnreachable
+from tasks.base.findings import FindingLevel
+from tasks.errors import HostUnreachable, Refused
+from tasks.health.preflight import check_preflight_passed, list_blocking_checks
 from tasks.machines.hosts.facts import DataDirFact, ServiceFact
 from tasks.machines.preflight import run
-from tasks.machines.preflight.checks import (
-    WAIVABLE_CHECKS,
-    apply_waivers,
-    preflight_errors,
-    waived_check_notes,
-)
 from tasks.machines.preflight.probe import ListeningSocket, NameLookup
 from tests.support.config import etcd_specs
 from tests.support.preflight.host_facts import DISK, GIB, PreflightScenario
@@ -164,7 +159,7 @@ def test_one_fault_gives_one_finding(
     assert (finding.level, finding.check) == (level, check)
     assert text in finding.text
     assert finding.host in ("etcd-02", None)
-    assert check in WAIVABLE_CHECKS
+    assert check in list_blocking_checks()
     assert finding.remedy or level == "warning"
 
 
@@ -282,8 +277,9 @@ def test_an_unreachable_host_does_not_hide_findings_of_others() -> None:
     port_in_use("10.0.0.12", 2380)(scenario)
     errors = {(finding.check, finding.host) for finding in scenario.problems() if finding.level == "error"}
     assert errors == {("reachable", "etcd-01"), ("ports", "etcd-02")}
-    reasons = preflight_errors(scenario.findings())
-    assert [reason.host for reason in reasons] == ["etcd-02"], "the other one is told by its own error"
+    with pytest.raises(Refused) as refusal:
+        check_preflight_passed(scenario.findings())
+    assert refusal.value.host == "etcd-02", "the other one is told by its own error"
     unseen = [finding for finding in scenario.problems() if finding.check == "connectivity"]
     assert {(finding.level, finding.host) for finding in unseen} == {("warning", "etcd-02"), ("warning", "etcd-03")}
 
@@ -331,41 +327,27 @@ def test_faults_on_different_hosts_are_all_reported(fault_indexes: set[int]) -> 
     assert separate <= of_host[1]
 
 
-LEVELS = st.sampled_from(["ok", "warning", "error"])
-FINDINGS = st.lists(
-    st.builds(
-        Finding,
-        LEVELS,
-        st.sampled_from([*WAIVABLE_CHECKS, "reachable"]),
-        st.text(max_size=5),
-        st.sampled_from(["a", None]),
-    ),
-    max_size=12,
-)
+def test_only_the_errors_of_an_accepted_check_are_waived() -> None:
+    scenario = PreflightScenario(cluster_by_address())
+    scenario.set_facts("etcd-02", clock_offset=40.0, systemd=None, cpus=1)
+    findings = scenario.findings("clock", "cpu")
+    levels = {finding.check: finding.level for finding in findings if finding.level != "ok"}
+    assert levels == {"clock": "waived", "cpu": "warning", "systemd": "error"}
+    with pytest.raises(Refused, match="systemd is not running") as refusal:
+        check_preflight_passed(findings)
+    assert "--accept systemd" in str(refusal.value.remedy)
+    check_preflight_passed(scenario.findings("clock", "systemd"))
 
 
-@given(FINDINGS, st.sets(st.sampled_from(WAIVABLE_CHECKS)))
-def test_waivers_touch_errors_of_their_checks_and_nothing_else(findings: list[Finding], names: set[str]) -> None:
-    result = apply_waivers(findings, names)
-    assert len(result) == len(findings)
-    for before, after in zip(findings, result, strict=True):
-        if before.level == "error" and before.check in names:
-            assert after == replace(before, level="waived")
-        else:
-            assert after == before
-    remaining_errors = [
-        finding
-        for finding in findings
-        if finding.level == "error" and finding.check not in names and finding.check != "reachable"
-    ]
-    assert len(preflight_errors(result)) == len(remaining_errors)
-    assert len(waived_check_notes(result)) == sum(finding.level == "waived" for finding in result)
-    assert (worst_finding_level(result) == "error") == any(finding.level == "error" for finding in result)
+def test_the_documented_checks_can_be_accepted() -> None:
+    names = "addresses architecture clock connectivity cpu data-dir disk-space disk-speed firewall memory names os"
+    assert sorted(list_blocking_checks()) == [*names.split(), "paths", "ports", "sudo", "systemd", "tools"]
 
 
 def test_an_unreachable_host_stays_an_error_whatever_is_accepted() -> None:
-    findings = (Finding("error", "reachable", "no route", "etcd-01"),)
-    assert apply_waivers(findings, ["reachable", "corrupt"]) == findings
+    scenario = PreflightScenario(cluster_by_address())
+    scenario.errors["etcd-01"] = HostUnreachable("no route")
+    assert [finding.level for finding in scenario.findings("reachable") if finding.check == "reachable"] == ["error"]
 
 
 @pytest.mark.parametrize("outcome", ["timeout", "no-route", "refused"])
