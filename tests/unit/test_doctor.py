@@ -34,6 +34,7 @@ from tasks.base.config.snapshots import S3Settings, StoreSettings
 from tasks.base.findings import Finding
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import StoreError
+from tasks.health.checks.clocks import local_clock_findings
 from tasks.machines.releases import sources
 from tasks.machines.ssh.shell import close_all_connections
 from tests.support.prefect.scripted_api import scripted_api
@@ -72,9 +73,9 @@ def test_a_newer_prefect_than_the_tested_one_is_reported() -> None:
 def test_an_unsynchronized_clock_is_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
     for state, expected in ((0, []), (5, ["warning clock"])):
         monkeypatch.setattr(ctypes, "CDLL", lambda _, state=state: SimpleNamespace(adjtimex=lambda _: state))
-        assert levels(machine.local_clock_findings()) == expected
+        assert levels(local_clock_findings()) == expected
     monkeypatch.setattr(ctypes, "CDLL", lambda _: SimpleNamespace())
-    assert machine.local_clock_findings() == []
+    assert local_clock_findings() == []
 
 
 def test_cluster_files_are_found_and_their_errors_reported(tmp_path: Path) -> None:

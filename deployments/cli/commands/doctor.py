@@ -6,7 +6,6 @@ that flows need to reach. Checks that take time run in parallel.
 
 from __future__ import annotations
 
-import ctypes
 import math
 import os
 import shlex
@@ -54,6 +53,7 @@ from tasks.base.output.findings import findings_table, format_remedies
 from tasks.base.output.report import Report
 from tasks.base.output.units import plural
 from tasks.errors import EtcdFlowsError, InputError
+from tasks.health.checks.clocks import local_clock_findings
 
 
 class DoctorReport(Report):
@@ -297,16 +297,6 @@ def prefect_version_findings(installed: str) -> list[Finding]:
     text = f"prefect {installed} is not known to work: the newest tested version is {TESTED_PREFECT_VERSION}"
     remedy = "install the tested versions: pip install -c constraints.txt . (in the checkout)"
     return [Finding("warning", "packages", text, None, remedy)]
-
-
-def local_clock_findings() -> list[Finding]:
-    """A warning if the clock is not synchronized: adjtimex(2) returns 5 (TIME_ERROR). macOS does not have it."""
-    adjtimex = getattr(ctypes.CDLL(None), "adjtimex", lambda _: 0)
-    if adjtimex(ctypes.create_string_buffer(512)) != 5:
-        return []
-    remedy = "start chrony or systemd-timesyncd; in a container, ignore this if its host keeps the clock synchronized"
-    text = "the clock is not synchronized, according to the kernel; certificates and backups use its time"
-    return [Finding("warning", "clock", text, None, remedy)]
 
 
 #: Timeout in seconds for all of these checks; longer than ``ssh.connect_timeout``, whose error is more specific.

@@ -27,6 +27,7 @@ from tasks.base.findings import Finding, FindingLevel
 from tasks.base.local.state_dir import cluster_state_dir
 from tasks.base.messages import NO_CLUSTER, Command, Message, Wording
 from tasks.base.output.units import format_age, plural
+from tasks.data.cluster.clocks import CLOCK_TOLERANCE_SECONDS
 from tasks.data.snapshots.catalog import Catalog, describe_lost_snapshots, lost_snapshots_remedy, read_repository
 from tasks.data.snapshots.format.age_keys import load_decryption_keys, load_encryption_keys, missing_age_key_remedy
 from tasks.data.snapshots.format.signing import (
@@ -279,8 +280,6 @@ def release_access_findings(name: str, release: ReleaseSpec) -> list[Finding]:
 PREFECT_API_CHECK = "prefect api"
 #: Timeout for requests to the API, in seconds.
 _API_TIMEOUT_SECONDS = 5.0
-#: Maximum difference between two clocks, in seconds: schedules and the order of log lines depend on both.
-_MAX_CLOCK_SKEW_SECONDS = 30.0
 
 
 def prefect_api_findings(api: PrefectApi | None, blocks: Iterable[SecretRef] = ()) -> list[Finding]:
@@ -352,7 +351,7 @@ def responding_api_findings(api: PrefectApi, version: str, clock_offset: float, 
         findings.append(
             Finding("warning", PREFECT_API_CHECK, text, None, "put a reverse proxy with TLS in front of it")
         )
-    if abs(clock_offset) > _MAX_CLOCK_SKEW_SECONDS:
+    if abs(clock_offset) > CLOCK_TOLERANCE_SECONDS:
         text = (
             f"the Prefect server's clock is {abs(clock_offset):.0f} s "
             f"{'ahead of' if clock_offset > 0 else 'behind'} this machine's"

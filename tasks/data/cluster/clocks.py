@@ -9,7 +9,7 @@ from tasks.base.output.units import format_age
 from tasks.machines.hosts.facts import HostFacts
 
 #: Smaller differences change neither the validity of a certificate nor the age of a backup noticeably.
-_TOLERANCE_SECONDS = 60.0
+CLOCK_TOLERANCE_SECONDS = 60.0
 #: Far larger offsets are no dates any more, and a host can report any.
 _MAX_OFFSET_SECONDS = 1000 * 365 * 86400.0
 
@@ -22,7 +22,7 @@ def find_clock_offsets(facts: Mapping[str, HostFacts]) -> dict[str, float]:
     offsets = dict[str, float]()
     for name, host_facts in facts.items():
         offset = host_facts.clock_offset or 0.0
-        if _TOLERANCE_SECONDS < abs(offset) - host_facts.clock_error < _MAX_OFFSET_SECONDS:
+        if CLOCK_TOLERANCE_SECONDS < abs(offset) - host_facts.clock_error < _MAX_OFFSET_SECONDS:
             offsets[name] = offset
     return offsets
 
@@ -36,7 +36,7 @@ def describe_clock_offsets(offsets: Mapping[str, float], all_names: Collection[s
     """
     names_by_offset = defaultdict[float, list[str]](list)
     for name, offset in offsets.items():
-        similar_offsets = (other for other in names_by_offset if abs(other - offset) < _TOLERANCE_SECONDS)
+        similar_offsets = (other for other in names_by_offset if abs(other - offset) < CLOCK_TOLERANCE_SECONDS)
         names_by_offset[next(similar_offsets, offset)].append(name)
     if len(names_by_offset) == 1 and len(offsets) == len(all_names) > 1:
         return f"the time on this machine is {_format_offset(-min(offsets.values()))} all hosts"

@@ -1,4 +1,4 @@
-"""The health of hosts: whether they respond, and their services, disks and clocks. Pure."""
+"""The health of hosts: whether they respond, and their services and disks. Pure."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from tasks.base.config.cluster import Host
 from tasks.base.findings import Finding, FindingLevel
 from tasks.base.messages import Command, Message
 from tasks.base.output.promises import SURVIVES
-from tasks.data.cluster.clocks import CORRECT_CLOCKS, describe_clock_offsets, find_clock_offsets
 from tasks.errors import describe_host_errors
 from tasks.health.advice.model import Advice
 from tasks.health.model import Check
@@ -17,9 +16,6 @@ from tasks.machines.etcd.health import DISK_FREE_ERROR_BYTES, DISK_FREE_WARNING_
 from tasks.machines.hosts.facts import HostFacts, package_purge_findings
 from tasks.machines.hosts.kinds import get_host_kind, see_log_remedy
 from tasks.machines.install.host_steps import has_force_new_cluster
-
-#: Seconds above which etcd's own peer prober warns about clock drift (rafthttp's probing monitor).
-MAX_CLOCK_DRIFT_SECONDS = 1.0
 
 
 def _reachability_findings(observation: Observation) -> Iterator[Finding]:
@@ -74,27 +70,6 @@ def _disk_finding(host: Host, facts: HostFacts) -> Finding:
     return Finding.of(level, text, remedy)
 
 
-def _clock_findings(observation: Observation) -> Iterator[Finding]:
-    facts = observation.facts
-    facts_with_clock = {name: host_facts for name, host_facts in facts.items() if host_facts.clock_offset is not None}
-    if not facts_with_clock:
-        return
-    offsets = {name: host_facts.clock_offset or 0.0 for name, host_facts in facts_with_clock.items()}
-    slowest, fastest = min(offsets, key=lambda name: offsets[name]), max(offsets, key=lambda name: offsets[name])
-    spread = offsets[fastest] - offsets[slowest]
-    accuracy = facts_with_clock[slowest].clock_error + facts_with_clock[fastest].clock_error
-    if spread - accuracy > MAX_CLOCK_DRIFT_SECONDS:
-        text = f"the clocks of {slowest} and {fastest} are {spread:.1f} s apart"
-        yield Finding.warning(
-            text, "synchronize all hosts with the same time servers (chrony, systemd-timesyncd)", host=fastest
-        )
-    elif common_offsets := find_clock_offsets(facts_with_clock):
-        text = f"{describe_clock_offsets(common_offsets, facts_with_clock)}, so ages of backups may be wrong"
-        yield Finding.warning(text, f"here and on a host, {CORRECT_CLOCKS}")
-    else:
-        yield Finding.ok(f"clocks agree within {max(spread, 0):.2f} s (accurate to {accuracy:.2f} s)")
-
-
 CHECKS = (
     Check(
         "reachable",
@@ -115,5 +90,4 @@ CHECKS = (
     Check("disk", each_host, _disk_finding, error_breaks=(SURVIVES,)),
     Check("data-dir/package", each_host, _purge_findings, selections=("members", "preflight")),
     Check("settings", each_host, _forced_cluster_findings, error_breaks=(SURVIVES,)),
-    Check("clock", everything, _clock_findings),
 )

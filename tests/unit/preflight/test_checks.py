@@ -258,10 +258,10 @@ def test_only_the_port_of_another_process_than_the_member_is_taken(
 def test_a_wrong_clock_on_the_worker_is_not_blamed_on_the_hosts() -> None:
     scenario = PreflightScenario(cluster_by_address())
     for name in scenario.facts:
-        scenario.set_facts(name, clock_offset=-60.0)
+        scenario.set_facts(name, clock_offset=-600.0)
     (finding,) = scenario.problems()
     assert (finding.check, finding.host) == ("clock", None)
-    assert "the clock of this machine is 60.0 s ahead" in finding.text
+    assert "the time on this machine is 10 min ahead of all hosts" in finding.text
 
 
 def test_two_clocks_are_compared_with_that_of_the_worker() -> None:
