@@ -5,10 +5,13 @@ from __future__ import annotations
 import math
 import shlex
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from tasks.base.config.cluster import Cluster, Host
-from tasks.base.findings import Finding, FindingLevel
-from tasks.health.model import preflight_check
+from tasks.base.findings import Finding
+from tasks.base.messages import Command, Message
+from tasks.base.output.promises import SURVIVES
+from tasks.health.model import Check, preflight_check
 from tasks.health.observe import each_host, each_probed_host
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.preflight.probe import HostProbe, PathProbe
@@ -18,35 +21,42 @@ GIB, MIB = 1 << 30, 1 << 20
 RECOMMENDED_FSYNC_P99_MS = 10.0
 #: Minimum free bytes: etcd preallocates two WAL segments of 64 MiB (server/wal), and the database needs space too.
 MIN_DATA_FREE_BYTES = 512 << 20
+#: Free bytes for a warning, and for the alert EtcdDiskFull; higher, because it is checked only once an hour.
+DISK_FREE_WARNING_BYTES = 2 * MIN_DATA_FREE_BYTES
 #: Free bytes for the programs of a release, next to the old ones (etcd, etcdctl, etcdutl of 3.7: about 70 MiB).
 MIN_INSTALL_FREE_BYTES = 160 << 20
 
 
-def _data_space_finding(cluster: Cluster, host: Host, facts: HostFacts, _probe: HostProbe) -> Finding:
-    """Free space for the database at its maximum size, and for the second copy that a defragmentation writes."""
+def _free_space_finding(host: Host, facts: HostFacts) -> Finding:
     free, data_dir = facts.data_dir.free_bytes, host.paths.data_dir
     if free is None:
         return Finding.warning(f"free space for {data_dir} is unknown")
-    quota = cluster.etcd.quota
     text = f"{free / GIB:.1f} GiB free for {data_dir}" if free >= GIB else f"{free / MIB:.0f} MiB free for {data_dir}"
-    remedy = f"use a larger disk for {data_dir}, or lower etcd.quota"
+    if free >= DISK_FREE_WARNING_BYTES:
+        return Finding.ok(text)
+    old_data = Message(" (", Command("prune-data-dirs", "--plan").in_backticks, " shows old data)")
+    remedy = Message(
+        "free up disk space",
+        old_data if facts.data_dir.kind == "etcd" else "",
+        ": etcd stops when it can't write its log",
+    )
     if free < MIN_DATA_FREE_BYTES:
-        # This is only a warning for an existing member: the change to be made may be the one that frees up space.
-        level: FindingLevel = "warning" if facts.data_dir.kind == "etcd" else "error"
-        return Finding.of(
-            level,
-            f"{text}; less than {MIN_DATA_FREE_BYTES // MIB} MiB",
-            "free up disk space there, or use a larger disk",
-        )
-    if facts.data_dir.kind == "etcd":
-        return Finding.ok(text)  # the used part of the quota is not known here
+        return Finding.error(f"{text}; less than {MIN_DATA_FREE_BYTES // MIB} MiB", remedy)
+    return Finding.warning(text, remedy)
+
+
+def _space_for_quota_finding(cluster: Cluster, host: Host, facts: HostFacts, _probe: HostProbe) -> Finding:
+    """A new member also needs space for its largest database, and for the copy that a defragmentation writes."""
+    finding, free, quota = _free_space_finding(host, facts), facts.data_dir.free_bytes or 0, cluster.etcd.quota
+    if facts.data_dir.kind == "etcd":  # the change to be made may be the one that frees up space
+        return replace(finding, level="warning") if finding.level == "error" else finding
+    if finding.level != "ok" or free >= 2 * quota:
+        return finding
+    shortage = f"twice etcd.quota ({quota / GIB:.1f} GiB): a defragmentation writes a second copy"
     if free < quota:
-        text += f", less than etcd.quota ({quota / GIB:.1f} GiB): a full disk stops the member before the quota does"
-        return Finding.warning(text, remedy)
-    if free < 2 * quota:
-        text += f", less than twice etcd.quota ({quota / GIB:.1f} GiB): a defragmentation writes a second copy"
-        return Finding.warning(text, remedy)
-    return Finding.ok(text)
+        shortage = f"etcd.quota ({quota / GIB:.1f} GiB): a full disk stops the member before the quota does"
+    remedy = f"use a larger disk for {host.paths.data_dir}, or lower etcd.quota"
+    return Finding.warning(finding.text + f", less than {shortage}", remedy)
 
 
 def _install_space_findings(cluster: Cluster, host: Host, facts: HostFacts, probe: HostProbe) -> Iterator[Finding]:
@@ -153,7 +163,8 @@ def _find_write_obstacle(probe: PathProbe) -> tuple[str, str] | None:
 
 
 CHECKS = (
-    preflight_check("disk-space", each_probed_host, _data_space_finding),
+    Check("disk", each_host, _free_space_finding, error_breaks=(SURVIVES,)),
+    preflight_check("disk-space", each_probed_host, _space_for_quota_finding),
     preflight_check("disk-space/release", each_probed_host, _install_space_findings),
     preflight_check("disk-speed", each_probed_host, _disk_speed_finding),
     preflight_check("data-dir", each_host, _data_dir_finding),

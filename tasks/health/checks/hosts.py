@@ -1,18 +1,17 @@
-"""The health of hosts: whether they respond, and their services and disks. Pure."""
+"""The health of hosts: whether they respond, and their services. Pure."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
 from tasks.base.config.cluster import Host
-from tasks.base.findings import Finding, FindingLevel
+from tasks.base.findings import Finding
 from tasks.base.messages import Command, Message
 from tasks.base.output.promises import SURVIVES
 from tasks.errors import describe_host_errors
 from tasks.health.advice.model import Advice
 from tasks.health.model import Check
 from tasks.health.observe import Observation, each_host, everything
-from tasks.machines.etcd.health import DISK_FREE_ERROR_BYTES, DISK_FREE_WARNING_BYTES
 from tasks.machines.hosts.facts import HostFacts, package_purge_findings
 from tasks.machines.hosts.kinds import get_host_kind, see_log_remedy
 from tasks.machines.install.host_steps import has_force_new_cluster
@@ -54,22 +53,6 @@ def _service_finding(host: Host, facts: HostFacts) -> Finding:
     return Finding.ok(f"etcd is running (pid {service.main_pid}){boot}")
 
 
-def _disk_finding(host: Host, facts: HostFacts) -> Finding:
-    free = facts.data_dir.free_bytes
-    if free is None:
-        return Finding.warning(f"free space of {host.paths.data_dir} is unknown")
-    free_text = f"{free / (1 << 30):.1f} GiB" if free >= 1 << 30 else f"{free >> 20} MiB"
-    text = f"{free_text} free for {host.paths.data_dir}"
-    if free >= DISK_FREE_WARNING_BYTES:
-        return Finding.ok(text)
-    level: FindingLevel = "error" if free < DISK_FREE_ERROR_BYTES else "warning"
-    prune = Command("prune-data-dirs", "--plan")
-    remedy = Message(
-        "free up disk space (", prune.in_backticks, " shows old data): etcd stops when it can't write its log"
-    )
-    return Finding.of(level, text, remedy)
-
-
 CHECKS = (
     Check(
         "reachable",
@@ -87,7 +70,6 @@ CHECKS = (
         warning_breaks=(SURVIVES,),
         repeats_advice=_is_advised_to_start,
     ),
-    Check("disk", each_host, _disk_finding, error_breaks=(SURVIVES,)),
     Check("data-dir/package", each_host, _purge_findings, selections=("members", "preflight")),
     Check("settings", each_host, _forced_cluster_findings, error_breaks=(SURVIVES,)),
 )

@@ -33,9 +33,6 @@ if TYPE_CHECKING:
 #: Minimum space that makes a defragmentation worth a restart, as a share of the file and in bytes.
 DEFRAG_MIN_FREE_RATIO, DEFRAG_MIN_FREE_BYTES = 0.5, 100 << 20
 _PEER_TIMEOUT_SECONDS = 5
-DISK_FREE_ERROR_BYTES = 512 << 20
-#: Free space for a warning, and for the alert EtcdDiskFull; higher, because it is checked only once an hour.
-DISK_FREE_WARNING_BYTES = 2 * DISK_FREE_ERROR_BYTES
 
 
 def is_fragmented(status: MemberStatus) -> bool:

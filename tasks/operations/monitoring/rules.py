@@ -18,7 +18,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.output.units import format_duration
 from tasks.data.snapshots.backup_age import CLOCK_SKEW_TOLERANCE, max_backup_age_seconds
 from tasks.health.checks.clocks import CLOCK_WARNING_SECONDS
-from tasks.machines.etcd.health import DISK_FREE_WARNING_BYTES
+from tasks.health.checks.disks import DISK_FREE_WARNING_BYTES
 from tasks.operations.monitoring.programs import PROMETHEUS, program_external_url, render_managed_yaml
 
 #: The job under which members are scraped. Series of different members differ in ``instance`` only, the member's name:
