@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from datetime import UTC, datetime, timedelta
+from dataclasses import replace
+from datetime import datetime
 
-from tasks.base.config.etcd import CERTIFICATE_WARNING_DAYS
 from tasks.base.findings import Finding
 from tasks.base.messages import Command, Message, Wording
+from tasks.health.checks.certificates import judge_expiry
 from tasks.health.model import Check
 from tasks.health.observe import Observation, everything, fact
 from tasks.machines.parallel import run_on_hosts
@@ -49,13 +50,9 @@ def read_prometheus_expiry(observation: Observation) -> dict[str, datetime]:
 
 
 def _certificate_findings(observation: Observation) -> Iterator[Finding]:
-    now = datetime.now(UTC)
+    renewal = Command("renew-certificates", cluster=observation.cluster)
     for name, expiry in read_prometheus_expiry(observation).items():
-        text = f"Prometheus's client certificate {'expires' if expiry > now else 'expired'} on {expiry:%Y-%m-%d}"
-        if expiry - now < timedelta(days=CERTIFICATE_WARNING_DAYS):
-            yield Finding.warning(text, Command("renew-certificates", cluster=observation.cluster), name)
-        else:
-            yield Finding.ok(text, name)
+        yield replace(judge_expiry(observation.cluster, "Prometheus's client certificate", expiry, renewal), host=name)
 
 
 CHECKS = (

@@ -42,8 +42,8 @@ from tasks.data.snapshots.stores.kinds import create_store_client
 from tasks.data.snapshots.stores.probe import probe_store
 from tasks.data.snapshots.verify.integrity import can_decrypt_snapshot
 from tasks.errors import EtcdFlowsError, InputError, ReleaseError, TransientHostError, UploadWithheld
+from tasks.health.checks.certificates import local_ca_finding
 from tasks.machines.etcd.connect import connect_endpoint
-from tasks.machines.pki.authority import CertificateAuthority, load_ca
 from tasks.machines.releases.etcd_tools import list_cached_releases, locate_etcd_release
 from tasks.machines.ssh.shell import Shell
 
@@ -83,10 +83,6 @@ def ssh_login_findings(name: str, host: Host) -> list[Finding]:
     return [Finding("ok", "logins", text, f"{name} {host.name}")]
 
 
-#: Days before the CA expires at which to warn: by then, all clients need certificates of a new CA.
-DOCTOR_CA_WARNING_DAYS = 180
-
-
 def endpoint_access_findings(endpoint: MemberEndpoint) -> list[Finding]:
     """Ask a member for its status, with the credentials of the cluster file.
 
@@ -103,34 +99,13 @@ def operator_key_findings(name: str, cluster: Cluster) -> Iterator[Finding]:
     """Check the CA, the signing key and the age key."""
     try:
         if cluster.hosts:
-            yield local_ca_finding(name, cluster, load_ca(cluster.pki, with_key=False), datetime.now(UTC))
+            yield replace(local_ca_finding(cluster), check="state directory", host=name)
         if cluster.snapshots.stores:
             yield signing_key_finding(name, cluster)
     except EtcdFlowsError as error:
         yield error_to_finding(error, "state directory", name)
     if cluster.snapshots.stores:
         yield encryption_key_finding(name, cluster)
-
-
-def local_ca_finding(name: str, cluster: Cluster, authority: CertificateAuthority | None, now: datetime) -> Finding:
-    """Whether the CA is here, complete, and valid for long enough. Pure."""
-    state_dir = cluster.pki.state_dir
-    if authority is None:
-        text = (
-            f"no CA in {state_dir}: bootstrap-cluster creates one; check-cluster shows whether an existing one is safe"
-        )
-        return Finding("ok", "state directory", text, name)
-    expiry = authority.cert.not_valid_after_utc
-    days = (expiry - now).days
-    text = f"the CA in {state_dir} expire{'s' if days >= 0 else 'd'} on {expiry:%Y-%m-%d}"
-    text += f", in {plural(days, 'day')}" if days >= 0 else ""
-    if days < DOCTOR_CA_WARNING_DAYS:
-        remedy: Wording = Message("replace it: ", Command("rotate-ca", "--stage", "trust", "--plan", cluster=cluster))
-        return Finding("warning" if days > 0 else "error", "state directory", text, name, remedy)
-    if not authority.can_issue:
-        remedy = "copy ca.key (0600) here for runs that issue certificates; all others need only ca.crt"
-        return Finding("warning", "state directory", f"{text}; its key is not here", name, remedy)
-    return Finding("ok", "state directory", text, name)
 
 
 def signing_key_finding(name: str, cluster: Cluster) -> Finding:

@@ -334,9 +334,6 @@ class PkiSettings(ConfigSection):
     )
 
 
-#: Days before a certificate expires at which checks report a warning, and an error.
-CERTIFICATE_WARNING_DAYS, CERTIFICATE_ERROR_DAYS = 30, 7
-
 #: Common names of clients' certificates: a host's etcdctl (after the host's name), and the worker.
 ETCDCTL_CN_SUFFIX, OPERATOR_COMMON_NAME = "-etcdctl", "etcd-flows-operator"
 #: What follows a host's name in the common names of its certificates for an API server, and for Prometheus.

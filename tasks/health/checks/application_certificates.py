@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 
 from tasks.base.config.cluster import Cluster
-from tasks.base.config.etcd import CERTIFICATE_ERROR_DAYS, CERTIFICATE_WARNING_DAYS
 from tasks.base.findings import Finding
 from tasks.base.messages import Message
 from tasks.data.clients.issued_certificates import CertificateRecord, IssuedCertificates, read_issued_certificates
+from tasks.health.checks.certificates import CERTIFICATE_ERROR_DAYS, CERTIFICATE_WARNING_DAYS
 from tasks.health.model import Check
 from tasks.health.observe import Observation, fact
 

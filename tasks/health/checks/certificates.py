@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from typing import NamedTuple
 
 from tasks.base.config.cluster import Cluster
-from tasks.base.config.etcd import CERTIFICATE_ERROR_DAYS, CERTIFICATE_WARNING_DAYS
-from tasks.base.findings import Finding, FindingLevel
+from tasks.base.findings import Finding, worst_finding_level
+from tasks.base.messages import Wording
 from tasks.base.output.promises import SURVIVES
 from tasks.data.cluster.state import ClusterState
 from tasks.data.kubernetes.certificates import KUBELET_CONFIG
@@ -16,8 +18,49 @@ from tasks.health.advice.renewal import advise_renewal, read_next_rotation_stage
 from tasks.health.model import Check
 from tasks.health.observe import Observation, everything
 from tasks.machines.hosts.facts import HostFacts
+from tasks.machines.pki.authority import load_ca
 from tasks.machines.pki.client import is_configured_cert_needed, read_client_cert_expiry
 from tasks.machines.pki.renewal import host_cert_expiries, missing_sans_by_cert
+
+
+class ExpiryLimits(NamedTuple):
+    """The remaining validity below which checks and alerts report a certificate."""
+
+    warning: timedelta
+    error: timedelta
+
+
+#: Days before a certificate expires at which it is a warning, and an error.
+CERTIFICATE_WARNING_DAYS, CERTIFICATE_ERROR_DAYS = 30, 7
+
+
+def get_expiry_limits(cluster: Cluster, *, is_ca: bool) -> ExpiryLimits:
+    """Return the limits; shorter if certificates are issued for a short time. A new CA has to reach all clients."""
+    pki = cluster.pki
+    if is_ca:
+        return ExpiryLimits(timedelta(days=min(180, pki.ca_days / 5)), timedelta(days=min(30, pki.ca_days / 20)))
+    return ExpiryLimits(
+        timedelta(days=min(CERTIFICATE_WARNING_DAYS, pki.leaf_days / 3)),
+        timedelta(days=min(CERTIFICATE_ERROR_DAYS, pki.leaf_days / 10)),
+    )
+
+
+def judge_expiry(cluster: Cluster, subject: str, expiry: datetime, remedy: Wording, *, is_ca: bool = False) -> Finding:
+    """Say when a certificate expires, with the remedy if that is soon.
+
+    Args:
+        subject: The start of the sentence: ``peer.crt``.
+    """
+    time_left, limits = expiry - datetime.now(UTC), get_expiry_limits(cluster, is_ca=is_ca)
+    text = f"{subject} {'expires' if time_left > timedelta() else 'expired'} on {expiry:%Y-%m-%d}"
+    if time_left >= limits.warning:
+        return Finding.ok(text)
+    return Finding.of("error" if time_left < limits.error else "warning", text, remedy)
+
+
+def _select_most_urgent(findings: Sequence[Finding]) -> Finding:
+    """The first of those with the worst level."""
+    return next(finding for finding in findings if finding.level == worst_finding_level(findings))
 
 
 def certificate_findings(observation: Observation) -> list[Finding]:
@@ -25,7 +68,9 @@ def certificate_findings(observation: Observation) -> list[Finding]:
     if observation.advice.diagnosis == "clock-wrong":
         return [Finding.skipped("their dates can't be judged while the clocks disagree")]
     if observation.state is None or observation.cluster.is_externally_managed:
-        member_findings = endpoint_expiry_findings(_list_external_expiries(observation), observation.state)
+        member_findings = endpoint_expiry_findings(
+            observation.cluster, _list_external_expiries(observation), observation.state
+        )
     else:
         member_findings = host_certificate_findings(observation.cluster, observation.facts)
     return [*member_findings, *client_certificate_findings(observation.cluster)]
@@ -41,13 +86,10 @@ def client_certificate_findings(cluster: Cluster) -> Iterator[Finding]:
         remedy = "check that file and its permissions, or correct client_certificate in the cluster file"
         yield Finding.warning(f"{subject} can't be read", remedy)
         return
+    finding = judge_expiry(cluster, subject, expiry, _advise_on_client_certificate(cluster))
     if not is_configured_cert_needed(cluster):
-        text = f"{subject} {_describe_expiry(expiry)}; from then on, that of a member is read over SSH"
-        yield Finding.ok(text)
-        return
-    level = _rate_expiry(expiry)
-    remedy = "" if level == "ok" else _advise_on_client_certificate(cluster)
-    yield Finding.of(level, f"{subject} {_describe_expiry(expiry)}", remedy)
+        finding = Finding.ok(finding.text + "; from then on, that of a member is read over SSH")
+    yield finding
 
 
 def _advise_on_client_certificate(cluster: Cluster) -> str:
@@ -59,18 +101,6 @@ def _advise_on_client_certificate(cluster: Cluster) -> str:
     if cluster.monitoring and any(member.metrics_scheme == "https" for member in cluster.members):
         remedy += "; if you have exported files for your own Prometheus, they contain a copy: then export them again"
     return remedy
-
-
-def _rate_expiry(expiry: datetime) -> FindingLevel:
-    days_left = (expiry - datetime.now(UTC)) / timedelta(days=1)
-    if days_left >= CERTIFICATE_WARNING_DAYS:
-        return "ok"
-    return "error" if days_left < CERTIFICATE_ERROR_DAYS else "warning"
-
-
-def _describe_expiry(expiry: datetime) -> str:
-    verb = "expires" if expiry > datetime.now(UTC) else "expired"
-    return f"{verb} on {expiry:%Y-%m-%d}"
 
 
 def _list_external_expiries(observation: Observation) -> dict[str, dict[str, datetime]]:
@@ -104,45 +134,65 @@ def host_certificate_findings(cluster: Cluster, facts: Mapping[str, HostFacts]) 
 def first_expiry_finding(
     cluster: Cluster, host_name: str, expiries: Mapping[str, datetime], rotation_stage: str
 ) -> Finding:
-    """Report the certificate of a host that expires first.
+    """Report the certificate of a host whose expiry is the most urgent.
 
     Args:
         expiries: The expiries, by file name without ``.crt``; at least one.
         rotation_stage: The next stage of rotate-ca, for the remedy if the CA expires first.
     """
     # No certificate is valid longer than its CA: if both expire at the same time, report the CA.
-    cert_name = min(expiries, key=lambda name: (expiries[name], name != "ca"))
-    text = f"{cert_name}.crt {_describe_expiry(expiries[cert_name])}"
-    level = _rate_expiry(expiries[cert_name])
-    if level == "ok":
-        return Finding.ok(f"the first to expire: {text}", host=host_name)
-    return Finding.of(level, text, advise_renewal(cluster, cert_name, rotation_stage).remedy, host=host_name)
+    findings = []
+    for name in sorted(expiries, key=lambda name: (expiries[name], name != "ca")):
+        remedy = advise_renewal(cluster, name, rotation_stage).remedy
+        findings.append(judge_expiry(cluster, f"{name}.crt", expiries[name], remedy, is_ca=name == "ca"))
+    finding = replace(_select_most_urgent(findings), host=host_name)
+    return finding if finding.is_problem else replace(finding, text="the first to expire: " + finding.text)
 
 
 def endpoint_expiry_findings(
-    expiries: Mapping[str, Mapping[str, datetime]], state: ClusterState | None = None
+    cluster: Cluster, expiries: Mapping[str, Mapping[str, datetime]], state: ClusterState | None
 ) -> Iterator[Finding]:
-    """Yield one finding about the certificate that expires first; none if there are no certificates.
+    """Yield one finding about the certificate whose expiry is the most urgent; none if there are no certificates.
 
     Args:
         expiries: The expiries from :func:`tasks.machines.etcd.endpoints.read_endpoint_cert_expiries`, by member.
         state: Shows which tool renews them; None without SSH.
     """
     certificates = [(expiry, kind, member) for member, by_kind in expiries.items() for kind, expiry in by_kind.items()]
-    if not certificates:
-        return
-    expiry, kind, member = min(certificates)
-    text = f"the first to expire on the members: {kind} certificate, {_describe_expiry(expiry)}"
-    level = _rate_expiry(expiry)
-    if level == "ok":
-        yield Finding.ok(text, host=member)
-        return
-    remedy = "renew it with the tool that manages the cluster (kubeadm: `kubeadm certs renew all`), and check again"
-    if state and kind != "ca":
-        remedy = f"{describe_certificate_renewal(state, state.cluster.host(member))}; then check again"
-        if state.quorum and member in state.quorum.healthy and len(state.quorum.healthy) < len(state.quorum.voters):
-            remedy = "repair the other members first, since a renewal restarts this one; then check again"
-    yield Finding.of(level, text, remedy, host=member)
+    findings = []
+    for expiry, kind, member in sorted(certificates):
+        subject = f"the {kind} certificate" if findings else f"the first to expire on the members: {kind} certificate,"
+        remedy = _advise_on_foreign_certificate(None if kind == "ca" else state, member)
+        findings.append(replace(judge_expiry(cluster, subject, expiry, remedy, is_ca=kind == "ca"), host=member))
+    if findings:
+        yield _select_most_urgent(findings)
+
+
+def _advise_on_foreign_certificate(state: ClusterState | None, member: str) -> str:
+    if state is None:
+        return "renew it with the tool that manages the cluster (kubeadm: `kubeadm certs renew all`), and check again"
+    if state.quorum and member in state.quorum.healthy and len(state.quorum.healthy) < len(state.quorum.voters):
+        return "repair the other members first, since a renewal restarts this one; then check again"
+    return f"{describe_certificate_renewal(state, state.cluster.host(member))}; then check again"
+
+
+def local_ca_finding(cluster: Cluster) -> Finding:
+    """Say whether the CA is on this machine, complete, and valid for long enough.
+
+    Raises:
+        PkiError: The state directory can't be used.
+    """
+    state_dir, authority = cluster.pki.state_dir, load_ca(cluster.pki, with_key=False)
+    if authority is None:
+        return Finding.ok(
+            f"no CA in {state_dir}: bootstrap-cluster creates one; check-cluster shows whether an existing one is safe"
+        )
+    rotation = advise_renewal(cluster, "ca", read_next_rotation_stage(cluster)).remedy
+    finding = judge_expiry(cluster, f"the CA in {state_dir}", authority.cert.not_valid_after_utc, rotation, is_ca=True)
+    if finding.is_problem or authority.can_issue:
+        return finding
+    remedy = "copy ca.key (0600) here for runs that issue certificates; all others need only ca.crt"
+    return Finding.warning(finding.text + "; its key is not here", remedy)
 
 
 CHECKS = (Check("certificates", everything, certificate_findings, error_breaks=(SURVIVES,)),)

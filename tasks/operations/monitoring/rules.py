@@ -17,6 +17,7 @@ import yaml
 from tasks.base.config.cluster import Cluster
 from tasks.base.output.units import format_duration
 from tasks.data.snapshots.backup_age import CLOCK_SKEW_TOLERANCE, max_backup_age_seconds
+from tasks.health.checks.certificates import get_expiry_limits
 from tasks.health.checks.clocks import CLOCK_WARNING_SECONDS
 from tasks.health.checks.disks import DISK_FREE_WARNING_BYTES
 from tasks.operations.monitoring.programs import PROMETHEUS, program_external_url, render_managed_yaml
@@ -30,7 +31,6 @@ FLOWS_SCRAPE_JOB = "flows"
 ALERT_RUNBOOK_FILE = "alerts.html"
 
 _SECONDS = {"s": 1, "m": 60, "h": 3600}
-_DAY = 86400
 
 
 def promql_selector(cluster_name: str, *matchers: str, job: str = ETCD_SCRAPE_JOB) -> str:
@@ -96,12 +96,8 @@ def _load_templates() -> dict[str, list[dict[str, Any]]]:
 
 def _placeholder_values(cluster: Cluster) -> dict[str, object]:
     """The values of the placeholders in ``rules.yaml``."""
-    name, pki, backup_age, rto = (
-        cluster.name,
-        cluster.pki,
-        max_backup_age_seconds(cluster),
-        cluster.drill.rto_seconds or 0,
-    )
+    name, backup_age, rto = cluster.name, max_backup_age_seconds(cluster), cluster.drill.rto_seconds or 0
+    leaf_limits, ca_limits = get_expiry_limits(cluster, is_ca=False), get_expiry_limits(cluster, is_ca=True)
     drill_age = cluster.monitoring.alerts.drill_age.total_seconds() if cluster.monitoring else 0
     return {
         "etcd": promql_selector(name).strip("{}"),
@@ -120,11 +116,10 @@ def _placeholder_values(cluster: Cluster) -> dict[str, object]:
         "drill_age_words": format_duration(drill_age),
         "rto": f"{rto:g}",
         "rto_words": format_duration(rto),
-        # The same limits as in check-cluster; shorter if certificates are issued for a short time.
-        "certificate_warning": f"{min(30, pki.leaf_days / 3) * _DAY:.0f}",
-        "certificate_critical": f"{min(7, pki.leaf_days / 10) * _DAY:.0f}",
-        "ca_warning": f"{min(180, pki.ca_days / 5) * _DAY:.0f}",
-        "ca_critical": f"{min(30, pki.ca_days / 20) * _DAY:.0f}",
+        "certificate_warning": f"{leaf_limits.warning.total_seconds():.0f}",
+        "certificate_critical": f"{leaf_limits.error.total_seconds():.0f}",
+        "ca_warning": f"{ca_limits.warning.total_seconds():.0f}",
+        "ca_critical": f"{ca_limits.error.total_seconds():.0f}",
         "renewal": "Renew it with the tool that manages the cluster."
         if cluster.is_externally_managed
         else f"The daily renewal has failed: renew-certificates {name} shows the reason.",

@@ -13,6 +13,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from tasks.base.config.hosts import ClientCertificate
+from tasks.base.config.monitoring import MonitoringSettings
 from tasks.base.output.units import format_time
 from tasks.data.cluster.member_status import get_member_reports, get_member_statuses
 from tasks.data.cluster.state import build_cluster_state
@@ -28,6 +29,7 @@ from tasks.machines.etcd.etcdctl import EtcdctlConnection
 from tasks.machines.etcd.members import ClusterView, MemberStatus
 from tasks.machines.pki.certificates import certificate_to_pem, create_ca_certificate
 from tasks.machines.ssh.shell import ScriptOutput
+from tasks.operations.monitoring.rules import build_alert_rule_groups
 from tests.support.config import etcd_specs as specs
 from tests.support.hosts.local_cluster import make_local_cluster
 from tests.support.hosts.stub_member import install_program
@@ -89,6 +91,18 @@ def test_certificates_that_expire_with_their_ca_are_advised_a_ca_rotation() -> N
     expiry = datetime.now(UTC) - timedelta(days=1)
     finding = first_expiry_finding(CLUSTER, "etcd-01", {"apiserver-etcd-client": expiry, "ca": expiry}, "trust")
     assert finding.remedy == "replace it: etcd-flows rotate-ca prod-a --stage trust --plan"
+
+
+@pytest.mark.parametrize(("ca_days", "level"), [(200, "ok"), (100, "warning"), (20, "error")])
+def test_the_check_and_the_alert_report_an_expiring_ca_at_the_same_time(ca_days: int, level: str) -> None:
+    now = datetime.now(UTC)
+    expiries = {"peer": now + timedelta(days=min(ca_days, 60)), "ca": now + timedelta(days=ca_days)}
+    finding = first_expiry_finding(CLUSTER, "etcd-01", expiries, "trust")
+    assert (finding.level, "rotate-ca" in finding.remedy) == (level, level != "ok")
+    groups = build_alert_rule_groups(replace(CLUSTER, monitoring=MonitoringSettings(textfile_dir="/metrics")))
+    rules = [rule for group in groups for rule in group["rules"] if rule["alert"] == "EtcdCaEnds"]
+    fired_count = sum(ca_days * 86400 < int(rule["expr"].split()[-1]) for rule in rules)
+    assert ("ok", "warning", "error")[fired_count] == level
 
 
 @pytest.mark.parametrize(
