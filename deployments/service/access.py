@@ -18,13 +18,13 @@ from typing import NamedTuple
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from deployments.cli.commands.doctor_access import list_ssh_hosts
 from deployments.cli.known_hosts import trust_host
 from deployments.cli.ssh_config import SshClientConfig, read_ssh_config, split_destination
 from deployments.service.handover import SERVICE_SSH_KEY, Handover
 from deployments.service.system import Account, ServiceStep, get_service_account, read_service_file
 from tasks.base.config.cluster import Cluster, Host, JumpHost
 from tasks.errors import EtcdFlowsError, raise_if_errors
+from tasks.health.checks.access import list_ssh_hosts
 from tasks.machines.ssh.connection import build_ssh_login
 from tasks.machines.ssh.host_keys import load_known_host_keys, parse_known_hosts
 from tasks.machines.ssh.pool import close_all_connections

@@ -13,9 +13,8 @@ from tasks.data.cluster.needs import check_any_store_writable, check_snapshot_ke
 from tasks.data.cluster.quorum import Quorum
 from tasks.data.cluster.state import ClusterState
 from tasks.data.snapshots.catalog import Catalog
-from tasks.health.checks.restorability import cluster_with_stores
 from tasks.health.model import Check
-from tasks.health.observe import Observation, healthy_state
+from tasks.health.observe import Observation, cluster_with_stores, healthy_state
 from tasks.machines.releases.etcd_tools import locate_etcd_release
 from tasks.machines.releases.etcd_versions import parse_version
 from tasks.operations.restore.checks import predict_restore_errors

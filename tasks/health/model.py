@@ -18,7 +18,8 @@ Facts = TypeVarTuple("Facts")
 #: Who runs a check. ``members`` and ``stores`` together are check-cluster and ``status``; the checks of ``stores`` ask
 #: no host or member, so that the overview page can repeat them after each backup. ``preflight`` is for hosts that
 #: get a member, and ``member-host`` that part of it without which an existing member would not start on any data.
-Selection = Literal["members", "stores", "preflight", "member-host"]
+#: ``doctor`` is about this machine, and reads nothing in advance.
+Selection = Literal["members", "stores", "preflight", "member-host", "doctor"]
 
 
 @dataclass(frozen=True, eq=False)
@@ -38,6 +39,7 @@ class Check(Generic[*Facts]):
         repeats_advice: Whether a problem says only what the advice says, or ends with the advised command.
         needs_idle_hosts: Whether its problems mean nothing while another run is between two of its steps.
         failure_level: The level of the finding if ``judge`` raises an error.
+        time_factor: How many times as long as the others ``doctor`` waits for it.
     """
 
     id: str
@@ -55,6 +57,7 @@ class Check(Generic[*Facts]):
     repeats_advice: Callable[[Finding, Advice, Observation], bool] | None = None
     needs_idle_hosts: bool = False
     failure_level: FindingLevel = "warning"
+    time_factor: int = 1
 
     @property
     def name(self) -> str:
@@ -79,6 +82,15 @@ def preflight_check(
     """Declare a check whose errors refuse the flows that set up members, unless the operator accepts them by name."""
     flows = ("bootstrap-cluster", "add-member", "replace-member")
     return Check(check_id, reads, judge, selections=("preflight", *other_selections), blocks=flows)
+
+
+def doctor_check(
+    check_id: str,
+    reads: Callable[[Observation], Iterable[tuple[*Facts]]],
+    judge: Callable[[*Facts], Finding | Iterable[Finding]],
+) -> Check[*Facts]:
+    """Declare a check of something that this machine needs to run flows; if it can't be read, that is an error."""
+    return Check(check_id, reads, judge, selections=("doctor",), failure_level="error")
 
 
 class CheckResult(NamedTuple):

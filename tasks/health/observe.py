@@ -147,3 +147,9 @@ def stored_catalogs(observation: Observation) -> Iterator[tuple[Cluster, Sequenc
     """Yield the catalogs of the stores together, if any could be read."""
     if observation.catalogs:
         yield observation.cluster, observation.catalogs
+
+
+def cluster_with_stores(observation: Observation) -> Iterator[tuple[Cluster]]:
+    """Yield the cluster file, if it has a store."""
+    if observation.cluster.snapshots.stores:
+        yield (observation.cluster,)

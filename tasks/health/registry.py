@@ -19,8 +19,20 @@ from tasks.machines.parallel import ContextThreadPool
 
 #: Modules of checks, causes before their symptoms: reports name the first problem. Any other module comes last.
 _CAUSES_FIRST = (
-    *("hosts", "machines", "clocks", "disks", "members", "latency", "hooks", "voters", "kubernetes", "certificates"),
-    *("restart", "network", "replacement", "data", "backups", "retention", "restorability", "restore"),
+    *(
+        "access",
+        "hosts",
+        "machines",
+        "clocks",
+        "disks",
+        "members",
+        "latency",
+        "hooks",
+        "voters",
+        "kubernetes",
+    ),
+    *("certificates", "restart", "network", "replacement", "data", "backups", "retention", "stored_backups"),
+    *("restore", "keys", "restorability", "stores"),
 )
 
 
@@ -63,7 +75,10 @@ def judge_subject(check: AnyCheck, facts: Sequence[object]) -> list[Finding]:
         findings = [judgement] if isinstance(judgement, Finding) else list(judgement)
     except EtcdFlowsError as error:
         findings = [Finding.from_error(check.failure_level, error)]
-    return [replace(finding, check=check.name, host=finding.host or find_member_name(facts)) for finding in findings]
+    member_name = find_member_name(facts)
+    return [
+        replace(finding, check=finding.check or check.name, host=finding.host or member_name) for finding in findings
+    ]
 
 
 def find_member_name(facts: Sequence[object]) -> str | None:

@@ -17,7 +17,7 @@ import pyrage
 import pytest
 
 from deployments.cli.commands import doctor as machine
-from deployments.cli.commands import doctor_access as access
+from deployments.cli.commands import doctor_prefect
 from deployments.cli.commands.doctor import (
     DoctorCheck,
     doctor_exit_code,
@@ -34,7 +34,13 @@ from tasks.base.config.snapshots import S3Settings, StoreSettings
 from tasks.base.findings import Finding
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import StoreError
+from tasks.health.checks import access
+from tasks.health.checks import keys as key_checks
+from tasks.health.checks import stores as store_checks
 from tasks.health.checks.clocks import local_clock_findings
+from tasks.health.observe import Observation
+from tasks.health.registry import load_checks
+from tasks.health.registry import run_checks as run_declared_checks
 from tasks.machines.releases import sources
 from tasks.machines.ssh.shell import close_all_connections
 from tests.support.prefect.scripted_api import scripted_api
@@ -59,6 +65,12 @@ def make_cluster(tmp_path: Path, extra: str = "") -> Cluster:
 
 def levels(findings: list[Finding]) -> list[str]:
     return [f"{finding.level} {finding.check}" for finding in findings]
+
+
+def judge_keys(cluster: Cluster) -> list[Finding]:
+    checks = [check for check in load_checks() if check.id in ("state directory", "signing key", "encryption")]
+    results = run_declared_checks(checks, Observation.of_cluster_file(cluster))
+    return [finding for result in results for finding in result.findings]
 
 
 def test_a_newer_prefect_than_the_tested_one_is_reported() -> None:
@@ -131,7 +143,7 @@ def test_logins_are_checked_on_every_host_that_flows_use(tmp_path: Path) -> None
     assert names == ["etcd-01", "etcd-02", "etcd-03", "192.0.2.21", "192.0.2.31", "192.0.2.41"]
     sshd = Sshd(tmp_path / "sshd").start()
     try:
-        question = DoctorCheck("logins", "prod-a etcd-01", lambda: access.ssh_login_findings("prod-a", sshd.host()))
+        question = DoctorCheck("logins", "prod-a etcd-01", lambda: access.ssh_login_findings(sshd.host()))
         (finding,) = machine.run_doctor_check(question)
         assert (finding.level, finding.host) == ("error", "prod-a etcd-01")
         assert "known_hosts" in finding.remedy
@@ -146,8 +158,8 @@ def test_logins_are_checked_on_every_host_that_flows_use(tmp_path: Path) -> None
     secret = SecretRef("block", "secret/pw")
     offsite = StoreSettings(name="offsite", s3=S3Settings(bucket="backups", access_key=secret, secret_key=secret))
     for unread in (
-        access.ssh_login_findings("prod-a", sshd.host(password=secret)),
-        access.store_access_findings("prod-a", make_cluster(tmp_path), offsite),
+        access.ssh_login_findings(sshd.host(password=secret)),
+        store_checks.store_access_findings(make_cluster(tmp_path), offsite),
     ):
         assert [(finding.level, "not checked" in finding.text) for finding in unread] == [("ok", True)]
 
@@ -160,7 +172,7 @@ def test_the_identity_must_decrypt_what_the_recipients_encrypt(tmp_path: Path) -
     stores = f"snapshots:\n  stores: [{{name: local, directory: {tmp_path}}}]\n"
 
     def finding(encryption: str) -> Finding:
-        return access.encryption_key_finding("prod-a", make_cluster(tmp_path, stores + encryption))
+        return key_checks.encryption_key_finding(make_cluster(tmp_path, stores + encryption))
 
     assert "not encrypted" in finding("").text
     encryption_template = "  encryption: {{recipients: [{}], identity: 'file:{}'}}\n"
@@ -192,7 +204,7 @@ def test_older_snapshots_keep_the_encryption_that_they_had(tmp_path: Path) -> No
         text = f"snapshots:\n  stores: [{{name: local, directory: {tmp_path}/backups}}]\n"
         text += f"  signing: {{trusted_keys: ['{TRUSTED}']}}\n"
         cluster = make_cluster(tmp_path, f"{text}  encryption: {{recipients: [{now}], identity: 'file:{file}'}}\n")
-        findings = access.store_access_findings("prod-a", cluster, cluster.snapshots.stores[0])
+        findings = store_checks.store_access_findings(cluster, cluster.snapshots.stores[0])
         return [str(finding.text) for finding in findings if finding.check == "encryption"]
 
     unencrypted = f"local: snapshots without encryption: 1, the newest is {plain_snapshot.id}"
@@ -208,14 +220,14 @@ def test_missing_encryption_is_a_warning_and_a_world_readable_state_directory_is
     cluster = make_cluster(
         tmp_path, f"pki: {{state_dir: {state}}}\nsnapshots: {{stores: [{{name: a, directory: {tmp_path}}}]}}\n"
     )
-    assert levels(list(access.operator_key_findings("prod-a", cluster))) == [
+    assert levels(judge_keys(cluster)) == [
         "ok state directory",
         "ok signing key",
         "warning encryption",
     ]
     state.mkdir(mode=0o755)
     state.chmod(0o755)
-    findings = list(access.operator_key_findings("prod-a", cluster))
+    findings = judge_keys(cluster)
     assert levels(findings)[0] == "error state directory"
     assert "chmod 0700" in findings[0].remedy
 
@@ -225,17 +237,17 @@ def test_stores_report_their_newest_snapshot_and_releases_their_availability(
 ) -> None:
     now = datetime(2026, 11, 24, 18, 0, tzinfo=UTC)
     store = DirectoryStore("local", tmp_path / "backups", "prod-a")
-    assert "no snapshot of this cluster yet" in access.store_catalog_finding("a", read_store_catalog(store), now).text
+    assert "no snapshot of this cluster yet" in store_checks.store_catalog_finding(read_store_catalog(store), now).text
     for taken in (now - timedelta(hours=26), now - timedelta(hours=2, minutes=5)):
         add_stored_snapshot(store, taken)
-    finding = access.store_catalog_finding("a", read_store_catalog(store), now)
+    finding = store_checks.store_catalog_finding(read_store_catalog(store), now)
     assert finding.text == f"local ({store.where}): 2 snapshots, the newest 2 h 5 min old"
 
     def run_checks(release: ReleaseSpec) -> list[str]:
         return levels(
             [
                 *machine.run_doctor_check(
-                    DoctorCheck("release", "prod-a", lambda: access.release_access_findings("prod-a", release))
+                    DoctorCheck("release", "prod-a", lambda: access.release_access_findings(release))
                 )
             ]
         )
@@ -283,7 +295,7 @@ def test_stores_report_their_newest_snapshot_and_releases_their_availability(
 def test_version_and_clock_of_the_api_are_checked_without_showing_its_password(
     api: PrefectApi, version: str, ahead: float, expected: list[str]
 ) -> None:
-    findings = access.responding_api_findings(api, version, ahead, installed="3.8.8")
+    findings = doctor_prefect.responding_api_findings(api, version, ahead, installed="3.8.8")
     assert levels(findings) == expected
     assert "Canary" not in f"{findings} {api!r}".replace(api.url, "")
 
@@ -296,7 +308,7 @@ def test_an_unusable_api_is_reported_with_the_secrets_that_need_it(
     responses: dict[str, tuple[int, object]], problem: str, level: str
 ) -> None:
     with scripted_api(responses) as url:
-        findings = access.prefect_api_findings(replace(API, url=url), [SecretRef("block", "secret/pw")])
+        findings = doctor_prefect.prefect_api_findings(replace(API, url=url), [SecretRef("block", "secret/pw")])
     assert all(problem in finding.text for finding in findings)
     assert levels(findings) == [f"{level} prefect api", "error secrets"]
     assert "Canary" not in str(findings)
@@ -313,7 +325,7 @@ def test_the_served_api_is_used_unless_the_environment_names_another(tmp_path: P
     served_api = find_prefect_api(home, tmp_path)
     assert served_api
     assert (served_api.url, served_api.auth) == ("http://127.0.0.1:4200/api", "admin:Canary")
-    assert levels(access.server_password_findings(home)) == ["error prefect api"]
+    assert levels(doctor_prefect.server_password_findings(home)) == ["error prefect api"]
     configured_api = find_prefect_api({**home, "PREFECT_API_URL": "https://elsewhere/api"}, tmp_path)
     assert configured_api
     assert configured_api.url == "https://elsewhere/api"

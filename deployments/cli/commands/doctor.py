@@ -1,7 +1,7 @@
 """``etcd-flows doctor``: check whether this machine can run the flows (read-only).
 
-This module checks the machine and the cluster files; :mod:`deployments.cli.commands.doctor_access` checks everything
-that flows need to reach. Checks that take time run in parallel.
+This module checks the machine and its cluster files. For each cluster, it runs the checks that are declared for
+``doctor`` in :mod:`tasks.health.checks`: all in parallel, and with a timeout.
 """
 
 from __future__ import annotations
@@ -28,21 +28,10 @@ from deployments.cli.command_builder import (
     CommandWithProgress,
     json_option,
 )
-from deployments.cli.commands.doctor_access import (
-    PREFECT_API_CHECK,
-    endpoint_access_findings,
-    error_to_finding,
-    list_ssh_hosts,
-    operator_key_findings,
-    prefect_api_findings,
-    release_access_findings,
-    ssh_login_findings,
-    store_access_findings,
-    store_probe_findings,
-)
+from deployments.cli.commands.doctor_prefect import PREFECT_API_CHECK, prefect_api_findings
 from deployments.cli.output import print_report, save_traceback
 from deployments.server.api import find_prefect_api
-from tasks.base.config.cluster import Cluster, find_secret_references
+from tasks.base.config.cluster import Cluster, Host, find_secret_references
 from tasks.base.config.current_cluster import use_cluster
 from tasks.base.config.load import FOREIGN_FILE_HINT, ClusterFileError, ConfigProblem, find_cluster_file, load_cluster
 from tasks.base.config.secrets import SecretRef, resolve_secret
@@ -54,6 +43,8 @@ from tasks.base.output.report import Report
 from tasks.base.output.units import plural
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.health.checks.clocks import local_clock_findings
+from tasks.health.observe import Observation
+from tasks.health.registry import find_member_name, judge_subject, load_checks, select_checks
 
 
 class DoctorReport(Report):
@@ -117,11 +108,7 @@ def collect_doctor_findings(
     blocks = {ref for cluster in clusters.values() for _, ref in find_secret_references(cluster) if ref.kind == "block"}
     sorted_blocks = sorted(blocks, key=str)
     checks = [
-        *(
-            replace(check, cluster=cluster)
-            for name, cluster in clusters.items()
-            for check in _list_cluster_checks(name, cluster)
-        ),
+        *(check for name, cluster in clusters.items() for check in _list_cluster_checks(name, cluster)),
         DoctorCheck(
             PREFECT_API_CHECK,
             None,
@@ -132,39 +119,22 @@ def collect_doctor_findings(
     return findings + run_doctor_checks(checks)
 
 
-def _list_cluster_checks(name: str, cluster: Cluster) -> list[DoctorCheck]:
-    return [
-        *(
-            DoctorCheck(
-                "logins",
-                f"{name} {host.name}",
-                partial(ssh_login_findings, name, host),
-                time_factor=math.ceil(host.ssh.connect_timeout / _DEFAULT_CONNECT_SECONDS),
-            )
-            for host in list_ssh_hosts(cluster)
-        ),
-        *(
-            DoctorCheck("members", endpoint.name, partial(endpoint_access_findings, endpoint))
-            for endpoint in cluster.endpoints
-        ),
-        DoctorCheck("keys", name, lambda: list(operator_key_findings(name, cluster))),
-        DoctorCheck("release", name, partial(release_access_findings, name, cluster.release)),
-        *(
-            DoctorCheck("store", name, partial(store_access_findings, name, cluster, store))
-            for store in cluster.snapshots.stores
-        ),
-        *(
-            DoctorCheck(
-                "store test", name, partial(store_probe_findings, name, cluster, store), "warning", time_factor=8
-            )
-            for store in cluster.snapshots.stores
-        ),
-    ]
+def _list_cluster_checks(name: str, cluster: Cluster) -> Iterator[DoctorCheck]:
+    for check in select_checks(load_checks(), "doctor"):
+        for facts in check.reads(Observation.of_cluster_file(cluster)):
+            subject, time_factor = find_member_name(facts) or name, check.time_factor
+            if isinstance(host := facts[0], Host):  # an address may be in several cluster files, with other logins
+                subject, time_factor = (
+                    f"{name} {host.name}",
+                    math.ceil(host.ssh.connect_timeout / _DEFAULT_CONNECT_SECONDS),
+                )
+            judge = partial(judge_subject, check, facts)
+            yield DoctorCheck(check.name, subject, judge, check.failure_level, time_factor, cluster)
 
 
 #: Name of the check whose errors are invalid input if the cluster was named.
 CLUSTER_FILE_CHECK = "cluster file"
-#: Needed only to read snapshots; :mod:`deployments.cli.commands.doctor_access` checks this secret.
+#: Needed only to read snapshots; the check ``encryption`` reads this secret.
 _IDENTITY_KEY = "snapshots.identity"
 
 
@@ -251,7 +221,7 @@ def world_writable_findings(file: Path, name: str) -> list[Finding]:
 def secret_findings(name: str, cluster: Cluster, environ: Mapping[str, str]) -> list[Finding]:
     """Whether this machine can resolve the secrets of a cluster file. Their values are not kept.
 
-    :mod:`deployments.cli.commands.doctor_access` checks those in Prefect's blocks.
+    :mod:`deployments.cli.commands.doctor_prefect` checks those in Prefect's blocks.
     """
     references = [
         (key, ref) for key, ref in find_secret_references(cluster) if ref.kind != "block" and key != _IDENTITY_KEY
@@ -302,6 +272,7 @@ def prefect_version_findings(installed: str) -> list[Finding]:
 #: Timeout in seconds for all of these checks; longer than ``ssh.connect_timeout``, whose error is more specific.
 DOCTOR_TIMEOUT_SECONDS = 15.0
 _DEFAULT_CONNECT_SECONDS = 10.0
+_RUN_AGAIN = "correct that, and run doctor again"
 
 
 @dataclass(frozen=True)
@@ -350,13 +321,22 @@ def run_doctor_checks(checks: Sequence[DoctorCheck], seconds: float = DOCTOR_TIM
 def run_doctor_check(check: DoctorCheck) -> Sequence[Finding]:
     """Run one check, and return at least one finding."""
     try:
-        return check.run() or [Finding("ok", check.name, "nothing to check", check.subject)]
+        findings = check.run() or [Finding.ok("nothing to check")]
     except EtcdFlowsError as error:
-        return [error_to_finding(error, check.name, check.subject, check.level)]
+        findings = [Finding.from_error(check.level, error)]
     except Exception as error:  # noqa: BLE001 - its thread would end without a result, which looks like a timeout
         text = f"this check has crashed with {type(error).__name__}; {save_traceback(error)}"
         remedy = "fix the cause; if it is a bug, report it and attach the details"
-        return [Finding("error", check.name, text, check.subject, remedy)]
+        findings = [Finding.error(text, remedy)]
+    return [
+        replace(
+            finding,
+            check=finding.check or check.name,
+            host=check.subject,
+            remedy=finding.remedy or (_RUN_AGAIN if finding.level == "error" else ""),
+        )
+        for finding in findings
+    ]
 
 
 def _timeout_finding(check: DoctorCheck) -> Finding:

@@ -15,7 +15,7 @@ from tasks.data.cluster.state import ClusterState
 from tasks.data.kubernetes.certificates import KUBELET_CONFIG
 from tasks.health.advice.other_tools import describe_certificate_renewal
 from tasks.health.advice.renewal import advise_renewal, read_next_rotation_stage
-from tasks.health.model import Check
+from tasks.health.model import Check, doctor_check
 from tasks.health.observe import Observation, everything
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.pki.authority import load_ca
@@ -176,6 +176,11 @@ def _advise_on_foreign_certificate(state: ClusterState | None, member: str) -> s
     return f"{describe_certificate_renewal(state, state.cluster.host(member))}; then check again"
 
 
+def _cluster_with_hosts(observation: Observation) -> Iterator[tuple[Cluster]]:
+    if observation.cluster.hosts:
+        yield (observation.cluster,)
+
+
 def local_ca_finding(cluster: Cluster) -> Finding:
     """Say whether the CA is on this machine, complete, and valid for long enough.
 
@@ -195,4 +200,7 @@ def local_ca_finding(cluster: Cluster) -> Finding:
     return Finding.warning(finding.text + "; its key is not here", remedy)
 
 
-CHECKS = (Check("certificates", everything, certificate_findings, error_breaks=(SURVIVES,)),)
+CHECKS = (
+    Check("certificates", everything, certificate_findings, error_breaks=(SURVIVES,)),
+    doctor_check("state directory", _cluster_with_hosts, local_ca_finding),
+)

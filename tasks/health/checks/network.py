@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Iterator
+from dataclasses import replace
 
 from tasks.base.config.cluster import Host
 from tasks.base.findings import Finding
@@ -33,7 +34,7 @@ def host_findings(state: ClusterState) -> list[Finding]:
     """Run the preflight checks whose errors keep a member from starting again, or from getting other data."""
     probes, errors = probe_hosts_of_members(state.cluster, state.facts)
     findings = [Finding.from_error("warning", error, "not checked: ", host=name) for name, error in errors.items()]
-    findings += member_host_errors(state.cluster, state.facts, probes)
+    findings += [replace(error, check="") for error in member_host_errors(state.cluster, state.facts, probes)]
     return findings or [Finding.ok("addresses, ports and directories are usable on all hosts")]
 
 

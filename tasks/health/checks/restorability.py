@@ -7,19 +7,12 @@ from datetime import UTC, datetime
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.findings import Finding
-from tasks.base.local.state_dir import cluster_state_dir, local_command_lock_path
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.promises import CAN_BE_RESTORED
 from tasks.data.cluster.authority import find_ca_fingerprints, list_snapshots_with_ca
 from tasks.data.cluster.state import ClusterState
 from tasks.data.snapshots.bundle.recovery_bundle import describe_bundle_damage
 from tasks.data.snapshots.catalog import Catalog
-from tasks.data.snapshots.format.signing import (
-    UNLISTED_KEY_PROBLEM,
-    format_line_to_add,
-    is_listed_machine,
-    load_signing_key,
-)
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.data.snapshots.verify.findings import drill_findings, stored_backup_findings
@@ -41,21 +34,6 @@ def _certificate_findings(state: ClusterState) -> Iterator[Finding]:
     except EtcdFlowsError as error:
         text = Message("on a machine without the CA, a restore would be refused: ", error.message)
         yield Finding.warning(text, Command("bootstrap-cluster", cluster=cluster))
-
-
-def _unlisted_key_findings(cluster: Cluster) -> Iterator[Finding]:
-    key = load_signing_key(cluster)
-    if key and not is_listed_machine(cluster):
-        yield Finding.warning(UNLISTED_KEY_PROBLEM, format_line_to_add(cluster, key))
-    elif key is None and _has_taken_backups(cluster):
-        text = f"the signing key in {cluster.pki.state_dir} is gone, so other machines would ignore the next backups"
-        remedy = Message("create one, and add the line that this prints: ", Command("snapshots key", cluster=cluster))
-        yield Finding.warning(text, remedy)
-
-
-def _has_taken_backups(cluster: Cluster) -> bool:
-    """A colleague's machine that only checks and restores needs no listed key."""
-    return local_command_lock_path(cluster_state_dir(cluster), "snapshot-backup").exists()
 
 
 def bundle_findings(cluster: Cluster, facts: Mapping[str, HostFacts], catalogs: Sequence[Catalog]) -> Iterator[Finding]:
@@ -120,12 +98,6 @@ def _ca_findings(
         yield Finding.warning(text, remedy)
 
 
-def cluster_with_stores(observation: Observation) -> Iterator[tuple[Cluster]]:
-    """Yield the cluster file, if it has a store."""
-    if observation.cluster.snapshots.stores:
-        yield (observation.cluster,)
-
-
 def _hosts_and_catalogs(
     observation: Observation,
 ) -> Iterator[tuple[Cluster, Mapping[str, HostFacts], Sequence[Catalog]]]:
@@ -152,6 +124,5 @@ CHECKS = (
         warning_breaks=_RESTORE,
     ),
     Check("restore/certificates", healthy_state, _certificate_findings, warning_breaks=_RESTORE),
-    Check("restore/signing-key", cluster_with_stores, _unlisted_key_findings, warning_breaks=_RESTORE),
     Check("restore/bundle", _hosts_and_catalogs, bundle_findings, warning_breaks=_RESTORE),
 )

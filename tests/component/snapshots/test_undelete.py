@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from deployments.cli.commands.doctor_access import store_catalog_finding
 from tasks.base.config.snapshots import RetentionSettings
 from tasks.data.copies.latest import find_snapshot
 from tasks.data.snapshots.catalog import Catalog
@@ -18,6 +17,7 @@ from tasks.data.snapshots.format.manifest import manifest_key, shorten_snapshot_
 from tasks.data.snapshots.segments.files import encode_segment, merge_segments
 from tasks.data.snapshots.stores.s3 import S3Store
 from tasks.errors import InputError, Refused
+from tasks.health.checks.stores import store_catalog_finding
 from tasks.operations.backup.snapshot_removal import plan_prune, prune_store, review_retention
 from tasks.operations.backup.undelete import apply_undelete_step, find_snapshots_to_undelete, plan_undelete
 from tests.support.cli.outputs import assert_matches_schema, invoke
@@ -86,7 +86,7 @@ def test_snapshots_deleted_by_a_writer_are_reported_and_recovered(writer_store: 
     gone = read_store_catalog(store)
     assert (gone.state, gone.entries) == ("deleted", ())
     assert [entry.id for entry in gone.deleted] == [manifest.id for manifest in reversed(manifests)]
-    finding = store_catalog_finding("prod-a", gone, TODAY)
+    finding = store_catalog_finding(gone, TODAY)
     assert finding.level == "error"
     assert "3 deleted or damaged snapshots can be recovered" in finding.text
     assert finding.remedy == "etcd-flows snapshots undelete prod-a --plan"
@@ -123,7 +123,7 @@ def test_deleted_changes_are_reported_and_recovered(writer_store: Callable[..., 
                 store.delete(segment.key)
         damaged_catalog = read_store_catalog(store)
         assert damaged_catalog.state == "deleted", gone
-        assert "the newest changes" in store_catalog_finding("prod-a", damaged_catalog, TODAY).text
+        assert "the newest changes" in store_catalog_finding(damaged_catalog, TODAY).text
         with pytest.raises(Refused, match=r"changes after .* were deleted"):
             find_snapshot([damaged_catalog], "latest")
         assert find_snapshot([damaged_catalog], manifest.id).id == manifest.id
@@ -197,7 +197,7 @@ def test_the_state_is_unknown_if_versions_may_not_be_listed(writer_store: Callab
     catalog = read_store_catalog(store)
     assert catalog.state == "unknown"
     assert "s3:ListBucketVersions" in catalog.version_listing_error
-    assert "unknown" in store_catalog_finding("prod-a", catalog, TODAY).text
+    assert "unknown" in store_catalog_finding(catalog, TODAY).text
 
 
 def test_the_undelete_command_plans_and_recovers(
