@@ -17,7 +17,7 @@ from tasks.data.snapshots.capture.member import CaptureMethod, get_capture_metho
 from tasks.data.snapshots.capture.upload import CompletedBackup
 from tasks.data.snapshots.format.manifest import Manifest, shorten_snapshot_id
 from tasks.data.snapshots.format.marks import VerificationLevel
-from tasks.data.snapshots.verify.findings import decryption_findings
+from tasks.health.checks.keys import decryption_findings
 from tasks.machines.plans.model import Plan
 from tasks.operations.backup.phases import Backup
 from tasks.operations.backup.run import PublishedBackup

@@ -35,7 +35,6 @@ from tasks.base.findings import Finding
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import StoreError
 from tasks.health.checks import access
-from tasks.health.checks import keys as key_checks
 from tasks.health.checks import stores as store_checks
 from tasks.health.checks.clocks import local_clock_findings
 from tasks.health.observe import Observation
@@ -172,7 +171,7 @@ def test_the_identity_must_decrypt_what_the_recipients_encrypt(tmp_path: Path) -
     stores = f"snapshots:\n  stores: [{{name: local, directory: {tmp_path}}}]\n"
 
     def finding(encryption: str) -> Finding:
-        return key_checks.encryption_key_finding(make_cluster(tmp_path, stores + encryption))
+        return judge_keys(make_cluster(tmp_path, stores + encryption))[-1]
 
     assert "not encrypted" in finding("").text
     encryption_template = "  encryption: {{recipients: [{}], identity: 'file:{}'}}\n"

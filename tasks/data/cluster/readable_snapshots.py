@@ -10,10 +10,10 @@ from tasks.base.messages import Message, Options
 from tasks.base.output.progress import emit
 from tasks.base.overrides import Override
 from tasks.data.snapshots.catalog import find_named_snapshot, open_repository
-from tasks.data.snapshots.format.age_keys import load_decryption_keys
+from tasks.data.snapshots.format.age_keys import load_decryption_keys, require_decryption_keys
 from tasks.data.snapshots.format.signing import ensure_signing_key
 from tasks.data.snapshots.verify.integrity import make_snapshot_inspector, record_verification, verify_snapshot_copy
-from tasks.errors import EtcdFlowsError, InputError, Refused, SnapshotDamaged
+from tasks.errors import EtcdFlowsError, Refused, SnapshotDamaged
 from tasks.machines.plans.model import RunContext, Step
 from tasks.machines.plans.phases import ClusterPhase
 
@@ -43,11 +43,8 @@ def check_can_decrypt_new_snapshots(cluster: Cluster) -> None:
     Raises:
         InputError: It has none.
     """
-    if cluster.snapshots.encryption.enabled and load_decryption_keys(cluster.snapshots) is None:
-        raise InputError(
-            "backups are encrypted, and snapshots.encryption.identity is not set",
-            remedy="set it for this run, or run this on a machine that has the age key",
-        )
+    if cluster.snapshots.encryption.enabled:
+        require_decryption_keys(cluster.snapshots)
 
 
 def unopened_snapshot_error(cause: EtcdFlowsError) -> Refused:

@@ -1,4 +1,4 @@
-"""Whether the cluster could be restored now, also from another machine: a part of being healthy (design.md#needs)."""
+"""Whether a machine that has only the backups could restore the cluster: that needs the CA (design.md#needs)."""
 
 from __future__ import annotations
 
@@ -15,10 +15,9 @@ from tasks.data.snapshots.bundle.recovery_bundle import describe_bundle_damage
 from tasks.data.snapshots.catalog import Catalog
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
-from tasks.data.snapshots.verify.findings import drill_findings, stored_backup_findings
 from tasks.errors import EtcdFlowsError
 from tasks.health.model import Check
-from tasks.health.observe import Observation, healthy_state, stored_catalogs
+from tasks.health.observe import Observation, healthy_state
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.pki.authority import load_ca
 from tasks.machines.pki.plan import missing_ca_key_remedy, plan_certificates
@@ -105,24 +104,7 @@ def _hosts_and_catalogs(
         yield observation.cluster, observation.facts, observation.catalogs
 
 
-_RESTORE = (CAN_BE_RESTORED,)
 CHECKS = (
-    Check(
-        "restore/drill",
-        stored_catalogs,
-        drill_findings,
-        selections=("stores",),
-        error_breaks=_RESTORE,
-        warning_breaks=_RESTORE,
-    ),
-    Check(
-        "restore/backups",
-        stored_catalogs,
-        stored_backup_findings,
-        selections=("stores",),
-        error_breaks=_RESTORE,
-        warning_breaks=_RESTORE,
-    ),
-    Check("restore/certificates", healthy_state, _certificate_findings, warning_breaks=_RESTORE),
-    Check("restore/bundle", _hosts_and_catalogs, bundle_findings, warning_breaks=_RESTORE),
+    Check("restore/certificates", healthy_state, _certificate_findings, warning_breaks=(CAN_BE_RESTORED,)),
+    Check("restore/bundle", _hosts_and_catalogs, bundle_findings, warning_breaks=(CAN_BE_RESTORED,)),
 )

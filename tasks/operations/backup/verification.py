@@ -23,7 +23,6 @@ from tasks.data.snapshots.format.manifest import manifest_key
 from tasks.data.snapshots.format.marks import Damage, Unreadable, write_mark
 from tasks.data.snapshots.format.signing import SigningKey, load_trusted_public_keys
 from tasks.data.snapshots.stores.base import SnapshotStore
-from tasks.data.snapshots.verify.findings import damage_findings
 from tasks.data.snapshots.verify.integrity import VerificationResult, record_verification
 from tasks.data.snapshots.verify.rotation import (
     AssignedChanges,
@@ -39,6 +38,7 @@ from tasks.data.snapshots.verify.scrub import (
     record_intact_snapshot,
 )
 from tasks.errors import EtcdFlowsError, LockHeld, StoreError, StoreMissing, join_remedies
+from tasks.health.checks.stored_backups import damage_findings
 
 #: Verifies one copy; see :func:`~tasks.data.snapshots.verify.integrity.verify_snapshot_copy`.
 CopyVerifier = Callable[[CatalogEntry, SnapshotStore], VerificationResult]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -11,6 +11,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.config.load import load_cluster
 from tasks.base.findings import Finding
 from tasks.base.output.promises import Promise
+from tasks.data.snapshots.catalog import Catalog
 from tasks.errors import EtcdFlowsError
 from tasks.health.advice.evidence import Evidence, NewestBackup
 from tasks.health.advice.newest_backup import read_backups
@@ -75,3 +76,10 @@ def check_backups(observation: Observation) -> Verdict:
     observation = observation.with_evidence(backup=stores.newest, missing_data=comparison.missing)
     checks = [check for check in list_checks("members", "stores") if check.name in ("backups", "restore")]
     return Verdict(observation, run_checks(checks, observation))
+
+
+def stored_backup_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> list[Finding]:
+    """Return what these catalogs show about whether their backups can be restored."""
+    checks = [check for check in list_checks("stores") if check.name == "restore"]
+    observation = replace(Observation.of_cluster_file(cluster), catalogs=catalogs)
+    return Verdict(observation, run_checks(checks, observation)).findings

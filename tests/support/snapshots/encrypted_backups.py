@@ -19,9 +19,9 @@ from tasks.data.snapshots.catalog import open_repository
 from tasks.data.snapshots.format.age_keys import EncryptionKeys
 from tasks.data.snapshots.format.manifest import Manifest
 from tasks.data.snapshots.stores.directory import DirectoryStore
-from tasks.data.snapshots.verify.findings import stored_backup_findings
 from tasks.machines.pki.certificates import private_key_to_pem
 from tests.support.cli.outputs import assert_matches_schema, invoke
+from tests.support.members.verdicts import stored_backup_findings
 from tests.support.snapshots.encryption import IDENTITY, RECIPIENT, encrypt_bytes
 from tests.support.snapshots.store_builder import KEY, TRUSTED, add_stored_snapshot
 

@@ -15,9 +15,9 @@ from tasks.base.config.restore import DrillSettings
 from tasks.data.snapshots.format.manifest import Manifest
 from tasks.data.snapshots.format.marks import FailedDrill, VerificationLevel, write_mark
 from tasks.data.snapshots.stores.directory import DirectoryStore
-from tasks.data.snapshots.verify.findings import drill_findings, stored_backup_findings
 from tasks.health.checks.backups import late_change_findings
 from tests.support.members.member_facts import CURRENT_TIMELINE
+from tests.support.members.verdicts import stored_backup_findings
 from tests.support.snapshots.encryption import IDENTITY, OTHER_IDENTITY, RECIPIENT
 from tests.support.snapshots.samples import sample_cluster
 from tests.support.snapshots.segments import add_segments, make_changes
@@ -32,7 +32,7 @@ OPENED = EARLIER + timedelta(hours=1)
 def judge(tmp_path: Path, *stores: DirectoryStore, **settings: Any) -> list[tuple[str, str]]:
     cluster = sample_cluster(tmp_path / "state", **settings)
     catalogs = [read_store_catalog(store) for store in stores]
-    findings = [*drill_findings(cluster, catalogs), *stored_backup_findings(cluster, catalogs)]
+    findings = stored_backup_findings(cluster, catalogs)
     return [(finding.level, str(finding.text)) for finding in findings]
 
 
@@ -157,7 +157,7 @@ def test_a_drill_that_has_left_no_record_is_reported_once_it_is_overdue(
     add_stored_snapshot(store, NOW, level="opened")
     settings = {"stores": ({"name": "local", "directory": str(tmp_path)},), "encryption": encryption}
     cluster = replace(sample_cluster(tmp_path / "state", **settings), drill=DrillSettings(schedule="0 5 * * 0"))
-    findings = drill_findings(cluster, [read_store_catalog(store)])
+    findings = stored_backup_findings(cluster, [read_store_catalog(store)])
     texts = [str(finding.text) for finding in findings if finding.level == "warning"]
     assert any("no drill is recorded since" in text for text in texts) == is_overdue
 
@@ -171,5 +171,5 @@ def test_the_first_drill_is_overdue_although_retention_has_left_only_new_backups
     add_stored_snapshot(store, NOW, level="opened", timeline=timeline)
     cluster = sample_cluster(tmp_path / "state", stores=({"name": "local", "directory": str(tmp_path)},))
     cluster = replace(cluster, drill=DrillSettings(schedule="0 5 * * 0"))
-    findings = drill_findings(cluster, [read_store_catalog(store)])
+    findings = stored_backup_findings(cluster, [read_store_catalog(store)])
     assert any("no drill is recorded since" in finding.text for finding in findings) == is_overdue
