@@ -27,6 +27,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.overrides import Override
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.data.snapshots.stores.phase import apply_store_plan
+from tasks.health.checks.next_backup import note_refused_backup
 from tasks.machines.plans.model import Plan, Stage, make_plan
 from tasks.machines.plans.render import publish_plan
 from tasks.operations.backup.phases import (
@@ -56,7 +57,8 @@ def snapshot_backup(cluster: Cluster, options: SnapshotBackup) -> PlannedBackupR
         if options.plan_only:
             return PlannedBackupReport.from_plan(plan, backup)
 
-        with backup_lock(backup):  # the hosts are unlocked as soon as one store has the snapshot
+        # The hosts are unlocked as soon as one store has the snapshot.
+        with backup_lock(backup), note_refused_backup(cluster):
             backup.store_results = apply_store_plan(cluster, plan, stores)
         published = publisher.publish_result(backup)
     return BackupReport.from_backup(plan, backup, published)
