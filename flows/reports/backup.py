@@ -8,7 +8,7 @@ from typing import Literal
 from pydantic import SkipValidation
 
 from flows.reports.common import PlanModel
-from tasks.base.messages import Message, Wording
+from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.blocks import Block, Headline, Notes, Table, Text, Tone
 from tasks.base.output.report import RenderOnly, Report, ReportPart, Seconds
 from tasks.base.output.units import format_duration, format_size
@@ -94,7 +94,8 @@ class BackupReport(Report):
     failed_afterwards: list[Wording]
     """What failed after the snapshot was stored."""
     warnings: list[Wording]
-    """The warnings say that many keys were deleted since the previous backup, which snapshots a confirmation has given
+    """The warnings say that the cluster has no quorum,
+    that many keys were deleted since the previous backup, which snapshots a confirmation has given
     up, which members serve on their own, where retention has stopped, that snapshots are dated in the future, or, on a
     machine without the age key, since when nobody has opened a backup.
     """
@@ -106,6 +107,7 @@ class BackupReport(Report):
     metrics_error: Wording
     """Why the result was not reported to Prometheus; empty if it was, or if none is configured."""
     completed: RenderOnly[CompletedBackup]
+    lacks_quorum: RenderOnly[bool] = False
 
     @classmethod
     def from_backup(cls, plan: Plan, backup: Backup, published: PublishedBackup) -> BackupReport:
@@ -128,12 +130,18 @@ class BackupReport(Report):
             seconds=published.seconds,
             metrics_error=published.metrics_error,
             completed=completed,
+            lacks_quorum=_lacks_quorum(backup),
         )
 
     @property
     def exit_code(self) -> int:
         """1 if a store does not have the snapshot, or if a later phase failed (design.md#backup-age)."""
         return 1 if self.failed or self.failed_afterwards else 0
+
+    @property
+    def is_degraded(self) -> bool:
+        """Whether the cluster had no quorum; the snapshot is valid nevertheless."""
+        return self.lacks_quorum
 
     @property
     def artifact_name(self) -> str:
@@ -190,8 +198,15 @@ class BackupReport(Report):
         return Table.of(headings, rows, narrow_columns=headings[:-1])
 
 
+def _lacks_quorum(backup: Backup) -> bool:
+    return not any(status.has_leader for status in backup.sources.statuses)
+
+
 def _list_warnings(backup: Backup) -> list[Wording]:
     warnings: list[Wording] = [f"given up, but still stored: {copy.description}" for copy in backup.comparison.given_up]
+    if _lacks_quorum(backup):
+        text = "no member that responds has a leader: the cluster has no quorum, or they are cut off from it; run: "
+        warnings.append(Message(text, Command("check-cluster", cluster=backup.cluster)))
     if backup.split_warning and not backup.is_of_minority:
         warnings.append(backup.split_warning)
     warnings += [Message(reminder.text, "; ", reminder.remedy) for reminder in backup.comparison.reminders]
