@@ -93,15 +93,17 @@ def _judge_service(observation: Observation, results: Sequence[CheckResult]) -> 
     evidence = _list_evidence(results, SERVES)
     if not evidence or (observation.state and not observation.state.has_serving_majority):
         return Promise(SERVES, "unknown", observation.advice.headline)
-    members = f"{len(observation.views)} of {plural(len(observation.cluster.members), 'member')}"
+    members = f"{len(observation.views)} of {plural(observation.member_count, 'member')}"
     return Promise(SERVES, "kept", Message(f"{members}; ", evidence[0]))
 
 
 def _judge_survival(observation: Observation, results: Sequence[CheckResult]) -> Promise:
-    advice, member_count = observation.advice, len(observation.cluster.members)
+    advice, member_count = observation.advice, observation.member_count
     if not advice.is_healthy:  # the members were not looked at any further
         is_member_lost = bool(advice.members) and not observation.evidence.lock_owner
         return Promise(SURVIVES, "broken" if is_member_lost else "unknown", advice.headline)
+    if member_count >= MIN_MEMBERS_TO_SURVIVE and (unseen_count := member_count - len(observation.views)) > 0:
+        return Promise(SURVIVES, "unknown", f"{unseen_count} of its {member_count} members could not be checked")
     if observation.state and not _list_evidence(results, SURVIVES):
         return Promise(SURVIVES, "unknown", "it was not checked whether the members would start again")
     if member_count < MIN_MEMBERS_TO_SURVIVE:

@@ -81,7 +81,7 @@ class ClusterStatus(ReportPart):
             state=verdict.health,
             promises=verdict.promises,
             diagnosis=advice.diagnosis,
-            members=len(observation.cluster.members),
+            members=observation.member_count,
             responding=len(observation.views),
             version=figures.version,
             db_bytes=figures.db_bytes,

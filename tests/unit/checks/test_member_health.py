@@ -218,3 +218,20 @@ def test_two_endpoints_of_one_member_do_not_count_as_two_members() -> None:
 def test_the_quota_of_the_cluster_file_counts_only_if_etcd_flows_has_set_it(cluster: Cluster, text: str) -> None:
     findings = Responses(first_status={"quota_bytes": None}).judge(cluster)
     assert text in next(finding.text for finding in findings if finding.check == "database")
+
+
+@pytest.mark.parametrize(
+    ("entries", "listed_count", "serves", "survival"),
+    [
+        ((FIRST, SECOND, THIRD), 3, "3 of 3 members", "not made"),
+        ((FIRST, SECOND, THIRD), 1, "1 of 3 members", "unknown"),
+        ((FIRST, SECOND, THIRD, FOURTH), 3, "3 of 4 members", "unknown"),
+        ((FIRST,), 1, "1 of 1 member", "not made"),
+    ],
+)
+def test_members_are_counted_from_the_member_list(
+    entries: tuple[MemberListEntry, ...], listed_count: int, serves: str, survival: str
+) -> None:
+    cluster = replace(ENDPOINTS, endpoints=ENDPOINTS.endpoints[:listed_count])
+    service, survival_promise, *_ = make_verdict(Responses(entries).gather(cluster)).promises
+    assert (str(service.evidence).partition(";")[0], survival_promise.state) == (serves, survival)
