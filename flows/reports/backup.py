@@ -94,10 +94,9 @@ class BackupReport(Report):
     failed_afterwards: list[Wording]
     """What failed after the snapshot was stored."""
     warnings: list[Wording]
-    """The warnings say that the cluster has no quorum,
-    that many keys were deleted since the previous backup, which snapshots a confirmation has given
-    up, which members serve on their own, where retention has stopped, that snapshots are dated in the future, or, on a
-    machine without the age key, since when nobody has opened a backup.
+    """The warnings say that the cluster has no quorum, that many keys were deleted since the previous backup, which
+    snapshots a confirmation has given up, which members serve on their own, where retention has stopped, that snapshots
+    are dated in the future, or, on a machine without the age key, since when nobody has opened a backup.
     """
     removed: dict[str, list[str]]
     """Ids that retention removed, by the store's name."""

@@ -1,0 +1,88 @@
+"""What follows from the declaration of a check."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from flows.declarations import FLOWS
+from tasks.base.findings import Finding
+from tasks.base.output.promises import SURVIVES
+from tasks.errors import StoreError
+from tasks.health.advice.evidence import Evidence
+from tasks.health.model import Check
+from tasks.health.observe import Observation, each_host, everything, fact
+from tasks.health.registry import find_blockers, load_checks, run_checks
+from tests.support.members.member_facts import make_cluster_state
+from tests.support.members.verdicts import make_verdict
+
+NEW_CHECK = """
+from tasks.base.findings import Finding
+from tasks.health.model import Check
+from tasks.health.observe import each_host
+
+CHECKS = (
+    Check("fan", each_host, lambda host, facts: Finding.error("it has stopped", "replace it"),
+          error_breaks=("survives a failure",), blocks=("upgrade-cluster",)),
+)
+"""
+
+
+def observe_healthy_cluster() -> Observation:
+    return Observation(Evidence(make_cluster_state("runs", "runs", "runs")))
+
+
+def test_each_check_has_its_own_id_and_blocks_only_flows_that_exist() -> None:
+    checks = load_checks("flows.checks")
+    assert len({check.id for check in checks}) == len(checks)
+    assert {flow for check in checks for flow in check.blocks} <= {declaration.flow.name for declaration in FLOWS}
+
+
+def test_a_new_file_is_enough_to_break_a_promise_and_block_a_flow(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "further_checks").mkdir()
+    (tmp_path / "further_checks/fans.py").write_text(NEW_CHECK)
+    monkeypatch.syspath_prepend(tmp_path)
+    observation = observe_healthy_cluster()
+    results = run_checks([check for check in load_checks("further_checks") if check.id == "fan"], observation)
+    healthy = make_verdict(observation.evidence)
+    verdict = replace(healthy, results=[*healthy.results, *results])
+    assert (healthy.health, verdict.health) == ("healthy", "degraded")
+    (broken,) = (promise for promise in verdict.promises if not promise.holds)
+    assert (broken.name, broken.evidence) == (SURVIVES, "etcd-01..03: it has stopped")
+    assert [(error.check, error.host) for error in find_blockers(results, "upgrade-cluster")][0] == ("fan", "etcd-01")
+    assert find_blockers(results, "disaster-restore") == []
+
+
+def test_a_fact_is_read_once_and_only_checks_that_apply_have_a_result() -> None:
+    readings = list[Observation]()
+    read = fact(readings.append)
+
+    def judge(observation: Observation) -> Finding:
+        read(observation)
+        return Finding.ok("fine")
+
+    checks = [
+        Check("a", everything, judge),
+        Check("b", lambda _: list[tuple[Observation]](), judge),
+        Check("c", everything, judge),
+    ]
+    results = run_checks(checks, observe_healthy_cluster())
+    assert ([(result.check.id, result.has_passed) for result in results], len(readings)) == (
+        [("a", True), ("c", True)],
+        1,
+    )
+
+
+def test_an_error_in_a_check_becomes_its_finding() -> None:
+    def judge(_host: object, _facts: object) -> Finding:
+        raise StoreError("it burns", remedy="put it out")
+
+    (result,) = run_checks([Check("a/b", each_host, judge)], observe_healthy_cluster())
+    assert (result.findings[0], result.has_passed) == (
+        Finding("warning", "a", "it burns", "etcd-01", "put it out"),
+        False,
+    )
