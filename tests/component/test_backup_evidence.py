@@ -12,10 +12,10 @@ import pytest
 import yaml
 
 from tasks.base.config.release import NEWEST_ETCD_VERSIONS
+from tests.lab.system import wait_until
 from tests.support.cli.cluster_cli import ROOT
 from tests.support.etcd.loopback import CLI
 from tests.support.existing_clusters.secured_etcd import run_secured_etcd
-from tests.support.monitoring.servers import wait_until
 from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.component, pytest.mark.slow]
@@ -49,6 +49,10 @@ def test_keys_of_the_v2_api_are_not_backed_up_and_a_backup_without_a_quorum_warn
 
         absent_member = {"peerURLs": [f"http://127.0.0.1:{free_port()}"]}
         httpx.post(f"{url}/v3/cluster/member/add", json=absent_member, trust_env=False).raise_for_status()
-        wait_until(lambda: "etcd_server_has_leader 0" in httpx.get(f"{url}/metrics", trust_env=False).text)
+        wait_until(
+            "it has no leader",
+            lambda: "etcd_server_has_leader 0" in httpx.get(f"{url}/metrics", trust_env=False).text,
+            30,
+        )
         (warning,) = run_command(tmp_path, url, "snapshot-backup")["warnings"]
         assert "no quorum" in warning

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from flows.declarations import FLOWS
+from flows.declarations import FLOWS_BY_NAME
 from tasks.base.findings import Finding
 from tasks.base.output.promises import SURVIVES
 from tasks.errors import StoreError
@@ -37,7 +37,7 @@ def observe_healthy_cluster() -> Observation:
 def test_each_check_has_its_own_id_and_blocks_only_flows_that_exist() -> None:
     checks = load_checks("flows.checks")
     assert len({check.id for check in checks}) == len(checks)
-    assert {flow for check in checks for flow in check.blocks} <= {declaration.flow.name for declaration in FLOWS}
+    assert {flow for check in checks for flow in check.blocks} <= FLOWS_BY_NAME.keys()
 
 
 def test_a_new_file_is_enough_to_break_a_promise_and_block_a_flow(
@@ -53,7 +53,7 @@ def test_a_new_file_is_enough_to_break_a_promise_and_block_a_flow(
     assert (healthy.health, verdict.health) == ("healthy", "degraded")
     (broken,) = (promise for promise in verdict.promises if not promise.holds)
     assert (broken.name, broken.evidence) == (SURVIVES, "etcd-01..03: it has stopped")
-    assert [(error.check, error.host) for error in find_blockers(results, "upgrade-cluster")][0] == ("fan", "etcd-01")
+    assert [error.host for error in find_blockers(results, "upgrade-cluster")] == list(observation.facts)
     assert find_blockers(results, "disaster-restore") == []
 
 
