@@ -159,7 +159,7 @@ def endpoint_expiry_findings(
         state: Shows which tool renews them; None without SSH.
     """
     certificates = [(expiry, kind, member) for member, by_kind in expiries.items() for kind, expiry in by_kind.items()]
-    findings = []
+    findings = list[Finding]()
     for expiry, kind, member in sorted(certificates):
         subject = f"the {kind} certificate" if findings else f"the first to expire on the members: {kind} certificate,"
         remedy = _advise_on_foreign_certificate(None if kind == "ca" else state, member)

@@ -26,7 +26,7 @@ def _space_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> Iterator[F
     """Retention runs after a backup, so a directory needs space for one more. Buckets do not report theirs."""
     directories = {store.name: store.directory for store in cluster.snapshots.stores}
     for catalog in catalogs:
-        directory, newest = directories[catalog.store], catalog.newest_backup
+        directory, newest = directories.get(catalog.store), catalog.newest_backup
         if directory is None or newest is None:
             continue
         try:

@@ -21,7 +21,7 @@ from tasks.machines.releases.etcd_versions import parse_version
 _PATH = "/v2/keys/"
 _REMEDY = (
     "move their clients to the v3 API (Patroni: the section `etcd3` in place of `etcd`), and then delete these keys, "
-    "or remove --enable-v2"
+    "or turn that API off"
 )
 
 

@@ -172,7 +172,10 @@ def test_each_step_for_a_member_that_refuses_our_user_has_one_command() -> None:
 def test_advice_and_verdict_say_healthy_only_without_an_error(responses: Responses, expected: list[str]) -> None:
     is_healthy = not any(problem.startswith("error") for problem in expected)
     verdict = make_verdict(responses.gather(ENDPOINTS))
-    assert (verdict.health == "healthy", verdict.advice.is_healthy) == (is_healthy, is_healthy)
+    assert (verdict.health == "healthy", verdict.advice.is_healthy) == (
+        is_healthy and FOURTH not in responses.entries,
+        is_healthy,
+    )
 
 
 @pytest.mark.parametrize(
