@@ -94,10 +94,15 @@ def doctor_check(
 
 
 class CheckResult(NamedTuple):
-    """What a check that has run has found; it may have nothing to say."""
+    """What a check that has run has found; it may have nothing to say.
+
+    Args:
+        is_complete: False if an error has ended it; then none of its promises is known to be kept.
+    """
 
     check: AnyCheck
     findings: Sequence[Finding]
+    is_complete: bool = True
 
     @property
     def has_passed(self) -> bool:
@@ -114,7 +119,7 @@ class CheckResult(NamedTuple):
         findings = self.select(level)
         states: dict[PromiseName, PromiseState] = dict.fromkeys(self.check.error_breaks, "broken")
         if level == "warning":
-            states = dict.fromkeys(self.check.warning_doubts, "unknown")
+            states = dict.fromkeys(self.check.warning_doubts if self.is_complete else self.check.promises, "unknown")
             states |= dict.fromkeys(self.check.warning_breaks, "broken")
         return [Promise(name, state, _describe_first(findings)) for name, state in states.items() if findings]
 

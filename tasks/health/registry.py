@@ -19,20 +19,10 @@ from tasks.machines.parallel import ContextThreadPool
 
 #: Modules of checks, causes before their symptoms: reports name the first problem. Any other module comes last.
 _CAUSES_FIRST = (
-    *(
-        "access",
-        "hosts",
-        "machines",
-        "clocks",
-        "disks",
-        "members",
-        "latency",
-        "hooks",
-        "voters",
-        "kubernetes",
-    ),
-    *("certificates", "restart", "network", "replacement", "data", "backups", "retention", "stored_backups"),
-    *("restore", "keys", "restorability", "stores"),
+    *("access", "hosts", "machines", "clocks", "disks"),
+    *("members", "latency", "hooks", "voters", "kubernetes", "certificates"),
+    *("restart", "network", "replacement", "data"),
+    *("backups", "retention", "restore", "keys", "stored_backups", "restorability", "stores"),
 )
 
 
@@ -68,17 +58,16 @@ def find_blockers(results: Iterable[CheckResult], flow: str) -> list[Finding]:
     return [error for result in results if flow in result.check.blocks for error in result.select("error")]
 
 
-def judge_subject(check: AnyCheck, facts: Sequence[object]) -> list[Finding]:
-    """Return the findings about one of the subjects that a check reads. An error of ours becomes a finding."""
+def judge_subject(check: AnyCheck, facts: Sequence[object]) -> CheckResult:
+    """Judge one of the subjects that a check reads. An error of ours becomes a finding."""
     try:
         judgement = check.judge(*facts)
-        findings = [judgement] if isinstance(judgement, Finding) else list(judgement)
+        findings, is_complete = [judgement] if isinstance(judgement, Finding) else list(judgement), True
     except EtcdFlowsError as error:
-        findings = [Finding.from_error(check.failure_level, error)]
-    member_name = find_member_name(facts)
-    return [
-        replace(finding, check=finding.check or check.name, host=finding.host or member_name) for finding in findings
-    ]
+        findings, is_complete = [Finding.from_error(check.failure_level, error)], False
+    name = find_member_name(facts)
+    findings = [replace(finding, check=finding.check or check.name, host=finding.host or name) for finding in findings]
+    return CheckResult(check, findings, is_complete)
 
 
 def find_member_name(facts: Sequence[object]) -> str | None:
@@ -87,14 +76,14 @@ def find_member_name(facts: Sequence[object]) -> str | None:
 
 
 def _run_check(check: AnyCheck, observation: Observation) -> CheckResult | None:
-    subjects = list(check.reads(observation))
-    if not subjects:
+    parts = [judge_subject(check, facts) for facts in check.reads(observation)]
+    if not parts:
         return None
-    findings = [finding for facts in subjects for finding in judge_subject(check, facts)]
+    findings = [finding for part in parts for finding in part.findings]
     is_in_doubt = check.needs_idle_hosts and any(finding.is_problem for finding in findings)
     if is_in_doubt and (lock_owner := _read_lock_owner(observation)):
         findings = [Finding("warning", check.name, f"not checked, since {lock_owner} is changing the hosts")]
-    return CheckResult(check, tuple(dict.fromkeys(findings)))
+    return CheckResult(check, tuple(dict.fromkeys(findings)), all(part.is_complete for part in parts))
 
 
 @fact

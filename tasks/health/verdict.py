@@ -88,7 +88,7 @@ class Verdict:
         """Return the problems that the diagnosis can't be about, each with its check: for a summary, or a message."""
         return [
             (check, finding)
-            for check, findings in results
+            for check, findings, _ in results
             for finding in findings
             if finding.is_problem and (self.advice.is_healthy or not (check.is_diagnosed or check.repeats_advice))
             if not self._is_minor(check, finding)
@@ -97,7 +97,9 @@ class Verdict:
     @property
     def minor_findings(self) -> list[Finding]:
         """The problems that a full report shows only with its details."""
-        return [finding for check, findings in self.results for finding in findings if self._is_minor(check, finding)]
+        return [
+            finding for check, findings, _ in self.results for finding in findings if self._is_minor(check, finding)
+        ]
 
     def _is_minor(self, check: AnyCheck, finding: Finding) -> bool:
         """Whether the advice has said it already, or it is a warning that can wait until a member serves again."""

@@ -43,6 +43,7 @@ from tasks.base.output.report import Report
 from tasks.base.output.units import plural
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.health.checks.clocks import local_clock_findings
+from tasks.health.model import AnyCheck
 from tasks.health.observe import Observation
 from tasks.health.registry import find_member_name, judge_subject, load_checks, select_checks
 
@@ -124,12 +125,14 @@ def _list_cluster_checks(name: str, cluster: Cluster) -> Iterator[DoctorCheck]:
         for facts in check.reads(Observation.of_cluster_file(cluster)):
             subject, time_factor = find_member_name(facts) or name, check.time_factor
             if isinstance(host := facts[0], Host):  # an address may be in several cluster files, with other logins
-                subject, time_factor = (
-                    f"{name} {host.name}",
-                    math.ceil(host.ssh.connect_timeout / _DEFAULT_CONNECT_SECONDS),
-                )
-            judge = partial(judge_subject, check, facts)
+                subject = f"{name} {host.name}"
+                time_factor = math.ceil(host.ssh.connect_timeout / _DEFAULT_CONNECT_SECONDS)
+            judge = partial(_list_findings, check, facts)
             yield DoctorCheck(check.name, subject, judge, check.failure_level, time_factor, cluster)
+
+
+def _list_findings(check: AnyCheck, facts: Sequence[object]) -> Sequence[Finding]:
+    return judge_subject(check, facts).findings
 
 
 #: Name of the check whose errors are invalid input if the cluster was named.

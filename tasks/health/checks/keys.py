@@ -12,11 +12,7 @@ from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.promises import CAN_BE_RESTORED
 from tasks.base.output.units import format_time
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry
-from tasks.data.snapshots.format.age_keys import (
-    load_encryption_keys,
-    missing_age_key_remedy,
-    require_decryption_keys,
-)
+from tasks.data.snapshots.format.age_keys import load_encryption_keys, missing_age_key_remedy, require_decryption_keys
 from tasks.data.snapshots.format.marks import MISSING_KEY_ID
 from tasks.data.snapshots.format.signing import (
     UNLISTED_KEY_PROBLEM,

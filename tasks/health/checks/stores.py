@@ -14,11 +14,7 @@ from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.units import format_age, plural
 from tasks.data.snapshots.catalog import Catalog, describe_lost_snapshots, lost_snapshots_remedy, read_repository
 from tasks.data.snapshots.format.age_keys import load_decryption_keys, missing_age_key_remedy
-from tasks.data.snapshots.format.signing import (
-    is_listed_machine,
-    load_signing_key,
-    load_trusted_public_keys,
-)
+from tasks.data.snapshots.format.signing import is_listed_machine, load_signing_key, load_trusted_public_keys
 from tasks.data.snapshots.stores.kinds import create_store_client
 from tasks.data.snapshots.stores.probe import probe_store
 from tasks.data.snapshots.verify.integrity import can_decrypt_snapshot

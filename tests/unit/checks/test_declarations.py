@@ -77,12 +77,13 @@ def test_a_fact_is_read_once_and_only_checks_that_apply_have_a_result() -> None:
     )
 
 
-def test_an_error_in_a_check_becomes_its_finding() -> None:
+def test_an_error_in_a_check_becomes_its_finding_and_leaves_its_promise_unknown() -> None:
     def judge(_host: object, _facts: object) -> Finding:
         raise StoreError("it burns", remedy="put it out")
 
-    (result,) = run_checks([Check("a/b", each_host, judge)], observe_healthy_cluster())
+    (result,) = run_checks([Check("a/b", each_host, judge, error_breaks=(SURVIVES,))], observe_healthy_cluster())
     assert (result.findings[0], result.has_passed) == (
         Finding("warning", "a", "it burns", "etcd-01", "put it out"),
         False,
     )
+    assert [(promise.name, promise.state) for promise in result.judge_promises("warning")] == [(SURVIVES, "unknown")]
