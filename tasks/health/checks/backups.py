@@ -28,9 +28,11 @@ from tasks.health.model import Check
 from tasks.health.observe import Observation, everything, fact, stored_catalogs
 from tasks.machines.install.identity import find_cluster_uuid
 
-#: Age of the newest stored change above which a cluster is not backed up, as for the alert EtcdChangesNotStored.
-#: continuous-backup stores something each minute, also if nothing is written.
-MAX_CHANGES_AGE_SECONDS = 900.0
+#: Age of the newest stored change above which a cluster is not backed up, and continuous-backup sends an event.
+#: It stores something each minute, also if nothing is written.
+CHANGES_LATE_SECONDS = 300.0
+#: Seconds after which continuous-backup updates its artifact and metrics; the alert has to allow for that, too.
+REPORT_INTERVAL_SECONDS = 300.0
 
 
 class StoreListing(NamedTuple):
@@ -173,7 +175,7 @@ def late_change_findings(cluster: Cluster, catalogs: Sequence[Catalog], now: flo
         if catalog.newest_backup is None:
             continue
         stored_until = extend_entry_to_last_change(catalog.newest_backup, catalog.segments).as_of
-        if now - stored_until > MAX_CHANGES_AGE_SECONDS:
+        if now - stored_until > CHANGES_LATE_SECONDS:
             text = f"{catalog.store} has no changes after {format_time(stored_until)}"
             remedy = Message("find out why this does not run: ", Command("continuous-backup", cluster=cluster))
             if settings.interval is None:

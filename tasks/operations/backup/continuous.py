@@ -55,6 +55,7 @@ from tasks.data.snapshots.segments.files import SegmentContents, fingerprint_rec
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores, run_on_stores
 from tasks.errors import EtcdFlowsError, HostError, InputError, UploadWithheld
+from tasks.health.checks.backups import CHANGES_LATE_SECONDS, REPORT_INTERVAL_SECONDS
 from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.etcd.connect import connect_to_members
 from tasks.machines.etcd.failover import MemberClients
@@ -74,14 +75,10 @@ DEFAULT_SEGMENT_SECONDS = 10.0
 #: Seconds without changes after which an empty segment is stored, to record that there were none; also the longest
 #: interval, since alerts and the event depend on it.
 EMPTY_SEGMENT_SECONDS = 60.0
-#: Seconds after which the run's artifact and metrics are updated.
-REPORT_INTERVAL_SECONDS = 300.0
 #: Maximum number of revisions to catch up with. A watcher that lags can block writers (etcd-io/etcd#22264): beyond this
 #: number, a snapshot puts less load on the cluster.
 MAX_CATCH_UP_REVISIONS = 1_000_000
-#: Seconds without stored changes after which an event is sent.
-CHANGES_LATE_SECONDS = 300.0
-#: The same limit while stores are still getting earlier changes, as the alert EtcdChangesNotStored.
+#: Seconds without stored changes after which an event is sent while stores are still getting earlier changes.
 BACKLOG_LATE_SECONDS = 900.0
 _RETRY_PAUSE_SECONDS = 2.0
 #: Seconds for which a run packs the segments of one store, so that it has ended before the next run gets to them.

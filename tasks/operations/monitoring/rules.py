@@ -17,6 +17,7 @@ import yaml
 from tasks.base.config.cluster import Cluster
 from tasks.base.output.units import format_duration
 from tasks.data.snapshots.backup_age import CLOCK_SKEW_TOLERANCE, max_backup_age_seconds
+from tasks.health.checks.backups import CHANGES_LATE_SECONDS, REPORT_INTERVAL_SECONDS
 from tasks.health.checks.certificates import get_expiry_limits
 from tasks.health.checks.clocks import CLOCK_WARNING_SECONDS
 from tasks.health.checks.disks import DISK_FREE_WARNING_BYTES
@@ -111,6 +112,7 @@ def _placeholder_values(cluster: Cluster) -> dict[str, object]:
         "backup_age_critical": f"{3 * backup_age:.0f}",
         "backup_age_minutes": max(1, round(backup_age / 60)),
         "backup_age_words": format_duration(backup_age),
+        "changes_age": f"{CHANGES_LATE_SECONDS + REPORT_INTERVAL_SECONDS:.0f}",
         "tolerated": f"{CLOCK_SKEW_TOLERANCE.total_seconds():.0f}",
         "drill_age": f"{drill_age:.0f}",
         "drill_age_words": format_duration(drill_age),

@@ -224,7 +224,7 @@ backups:
       }}: a clock was or is wrong. Until that date, EtcdBackupTooOld can't fire for this store."
   # continuous-backup publishes its metrics every 5 minutes, and stores at least every minute, even without changes.
   - alert: EtcdChangesNotStored
-    expr: time() - etcd_flows_changes_stored_timestamp_seconds{<flows>} > 900
+    expr: time() - etcd_flows_changes_stored_timestamp_seconds{<flows>} > <changes_age>
     for: 0m
     severity: warning
     summary: changes to the data of <name> are not being stored in {{ $labels.store }}

@@ -45,7 +45,7 @@ _SETTINGS = {
     "snapshots": "  continuous: {interval: 2s}\n",
 }
 _LIMITS = {
-    " > 900\n": " > 30\n",  # EtcdChangesNotStored
+    " > 600\n": " > 30\n",  # EtcdChangesNotStored
     "[5m])) > 0\n": "[30s])) > 0\n",  # EtcdCorrupt
     "[6h:1m]": "[1m:1s]",  # EtcdDataLost
     "[2h], 86400": "[15s], 86400",  # EtcdDiskFull

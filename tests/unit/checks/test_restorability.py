@@ -95,11 +95,11 @@ def test_a_store_without_the_newest_backup_is_named(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("interval", "has_run", "minutes", "is_late"),
     [
-        ("10s", False, 14, False),
-        ("10s", False, 16, True),
-        (None, False, 16, False),
-        (None, True, 14, False),
-        (None, True, 16, True),
+        ("10s", False, 4, False),
+        ("10s", False, 6, True),
+        (None, False, 6, False),
+        (None, True, 4, False),
+        (None, True, 6, True),
         (None, True, 8 * 24 * 60, False),
     ],
 )
