@@ -31,6 +31,7 @@ from deployments.cli.command_builder import (
 from deployments.cli.commands.doctor_prefect import PREFECT_API_CHECK, prefect_api_findings
 from deployments.cli.output import print_report, save_traceback
 from deployments.server.api import find_prefect_api
+from deployments.service.findings import hidden_path_findings
 from tasks.base.config.cluster import Cluster, Host, find_secret_references
 from tasks.base.config.current_cluster import use_cluster
 from tasks.base.config.load import FOREIGN_FILE_HINT, ClusterFileError, ConfigProblem, find_cluster_file, load_cluster
@@ -166,6 +167,7 @@ def load_clusters_with_findings(
         findings.append(Finding("ok", CLUSTER_FILE_CHECK, f"{file}: valid, {members}", name))
         findings += _config_problem_findings(name, loaded.warnings)
         findings += world_writable_findings(file, name)
+        findings += hidden_path_findings(name, file, environ)
     findings += [
         Finding("error", CLUSTER_FILE_CHECK, duplicate.message, None, duplicate.remedy or "")
         for duplicate in duplicate_cluster_errors(clusters.values())
