@@ -22,7 +22,7 @@ from flows.declarations.options import DEPLOYMENT_TAG
 from flows.runtime.prefect.crashes import CRASH_KIND, FREQUENT_FLOWS, LOST_WORKER_MESSAGE, REPEATED_CRASH_AUTOMATION
 from flows.runtime.prefect.recorders import FIRST_RECORDER_TAG, RECORDER_SILENCE, SUPERSEDED_STATE
 from flows.runtime.prefect.schedules import SKIPPED_STATE
-from flows.runtime.prefect.suspend import NOT_APPROVED_TAG
+from flows.runtime.prefect.suspend import NOT_APPROVED_PREFIX
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import NO_CLUSTER, Command
 from tasks.base.output.incidents import REMINDER_INTERVAL
@@ -148,7 +148,11 @@ APPROVAL_AUTOMATIONS = (
     ),
     AutomationSpec(
         f"{AUTOMATION_PREFIX}plan rejected",
-        _build_trigger({"prefect.flow-run.Cancelled"}, _RUNS, [select_tags(NOT_APPROVED_TAG)]),
+        _build_trigger(
+            {"prefect.flow-run.Cancelled"},
+            {**_RUNS, "prefect.resource.name": f"{NOT_APPROVED_PREFIX}*"},
+            [_DEPLOYMENT_TAG_LABELS],
+        ),
         (
             _build_state_change(
                 StateType.CANCELLED,

@@ -19,7 +19,7 @@ from flows.declarations.deployments import DEFAULT_WORK_POOL, deployment_name
 from flows.runtime.prefect.pauses import read_pause_end
 from flows.runtime.prefect.recorders import SERVICE_TAG
 from flows.runtime.prefect.schedules import SKIPPED_STATE
-from flows.runtime.prefect.suspend import NOT_APPROVED_TAG
+from flows.runtime.prefect.suspend import NOT_APPROVED_PREFIX
 from tasks.health.repair import REPAIR_INTERVAL, Replacement
 
 #: Seconds for which a repair waits for approval.
@@ -46,7 +46,7 @@ def read_repair_history(cluster_name: str) -> tuple[bool, list[Replacement]]:
 
 def _has_wanted_to_replace(run: FlowRun) -> bool:
     """Runs that have only shown a plan, were not needed, or were refused before they asked anybody, don't count."""
-    was_refused = run.state_name in ("BadInput", "Refused") and NOT_APPROVED_TAG not in run.tags
+    was_refused = run.state_name in ("BadInput", "Refused") and not run.name.startswith(NOT_APPROVED_PREFIX)
     return not (run.parameters.get("plan_only") or run.state_name == SKIPPED_STATE or was_refused)
 
 

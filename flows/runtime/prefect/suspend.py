@@ -44,8 +44,9 @@ from tasks.machines.plans.render import render_plan_cost
 
 #: Name of the state of a run that waits for approval, and of Prefect's event about it.
 AWAITING_APPROVAL_STATE = "AwaitingApproval"
-#: Tag of a run from the time that it waits until it runs again. If it is cancelled with this tag, it was rejected.
-NOT_APPROVED_TAG = "not-approved"
+#: Start of a run's name from the time that it waits until it runs again, when Prefect names it anew. If it is cancelled
+#: with such a name, it was rejected. A tag would not do: events have the tags that the server has cached for minutes.
+NOT_APPROVED_PREFIX = "not approved: "
 
 
 class ApprovalForm(RunInput):
@@ -100,7 +101,7 @@ def _suspended(client: SyncPrefectClient, needed: ApprovalNeeded, deadline: date
     keys = keyset_from_base_key(f"approval-{uuid.uuid4().hex}")
     form = _build_form(needed)
     form.save(keys)
-    client.update_flow_run(run, tags={*stored_run.tags, NOT_APPROVED_TAG})
+    client.update_flow_run(run, name=NOT_APPROVED_PREFIX + stored_run.name.removeprefix(NOT_APPROVED_PREFIX))
     state: State[Any] = Paused(
         name=AWAITING_APPROVAL_STATE,
         message=format_approval_message(needed.plan, deadline, current_run().url),
@@ -121,10 +122,7 @@ def read_last_approval(expired: str) -> tuple[Approval | None, str, str, str]:
     approved again. One whose worker was lost before the attempt started does not.
     """
     with get_client(sync_client=True) as client:
-        run = client.read_flow_run(UUID(str(flow_run.id)))
-        if NOT_APPROVED_TAG in run.tags:
-            client.update_flow_run(run.id, tags={*run.tags} - {NOT_APPROVED_TAG})
-        states = client.read_flow_run_states(run.id)
+        states = client.read_flow_run_states(UUID(str(flow_run.id)))
     states.sort(key=lambda state: state.timestamp)
     ends = [state for state in states if state.is_final() and not state.is_crashed()]
     attempts = [
