@@ -16,10 +16,11 @@ from dataclasses import replace
 from flows.declarations.clusters import AddMember, ReplaceMember
 from flows.reports.members import JoinReport
 from flows.runtime.apply import apply_plan
-from flows.runtime.approval import check_confirmation
+from flows.runtime.approval import check_confirmation, name_requesters
 from flows.runtime.repair import authorize_replacement
 from tasks.base.config.cluster import Cluster
 from tasks.base.findings import Finding
+from tasks.base.output.progress import emit
 from tasks.data.cluster.authority import recover_ca
 from tasks.data.cluster.facts import warn_unreachable_hosts
 from tasks.data.cluster.inspect import inspect_cluster, refresh_state
@@ -93,6 +94,8 @@ def join_member(cluster: Cluster, options: AddMember | ReplaceMember) -> JoinRep
         return JoinReport.not_applied(plan, host)
 
     started, lock = time.monotonic(), cluster_lock(reachable, flow)
+    requesters = name_requesters(options.requested_by, approval) or "an unnamed user"
+    emit("detail", f"requested by {requesters}: {options.reason or 'no reason given'}")
     outcome = apply_plan(reachable, plan, lock, replan, exact=True, approval=approval)
     members = update_targets_and_read_members(state.cluster, reachable)
     return JoinReport.from_outcome(plan, join, outcome, members, seconds=time.monotonic() - started)

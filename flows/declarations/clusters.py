@@ -169,8 +169,8 @@ class AddMember(FlowOptions):
     confirm: str = confirm_option()
     accept: tuple[str, ...] = preflight_accept_option(Override.CURRENT_DATA, Override.NO_SAFETY_SNAPSHOT)
     plan_only: bool = plan_only_option()
-    requested_by: str = requested_by_option("record of the addition")
-    reason: str = reason_option("record of the addition")
+    requested_by: str = requested_by_option("log of the run")
+    reason: str = reason_option("log of the run")
 
 
 class RemoveMember(FlowOptions):
@@ -212,8 +212,8 @@ class ReplaceMember(FlowOptions):
     accept: tuple[str, ...] = accept_option(Override.BLOCKED_PEERS, Override.CURRENT_DATA, Override.NO_SAFETY_SNAPSHOT)
     plan_only: bool = plan_only_option()
     approval_seconds: float = approval_seconds_option()
-    requested_by: str = requested_by_option("record of the replacement")
-    reason: str = reason_option("record of the replacement")
+    requested_by: str = requested_by_option("log of the run")
+    reason: str = reason_option("log of the run")
 
 
 class UpgradeCluster(FlowOptions):
