@@ -184,6 +184,11 @@ def test_the_demo_with_the_ui_shows_its_runs_until_it_is_stopped(etcd_release_di
         user, password = Path(auth_file).read_text().strip().split(":")
         runs = httpx.post(f"{url}/api/flow_runs/filter", auth=(user, password), trust_env=False, timeout=60).json()
         assert [run["state_type"] for run in runs if run["name"].startswith("restore demo ")] == ["COMPLETED"]
+        checks = [run for run in runs if run["name"] == "check demo" and run["start_time"]]
+        assert max(checks, key=lambda run: str(run["start_time"]))["state_name"] == "Completed"
+        (page_id,) = re.findall(r"/artifacts/artifact/(\S+)", output)
+        page = httpx.get(f"{url}/api/artifacts/{page_id}", auth=(user, password), trust_env=False, timeout=60).json()
+        assert "| demo | [healthy](" in page["data"]
         demo.send_signal(signal.SIGINT)
         output += demo.communicate(timeout=150)[0]
     assert demo.returncode == 0, output

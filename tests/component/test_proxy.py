@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import http.server
+import json
 import threading
 from collections.abc import Iterator
 
@@ -19,9 +20,11 @@ ID = "01234567-89ab-cdef-0123-456789abcdef"
 class Upstream(http.server.BaseHTTPRequestHandler):
     """Responds to every request with the login that it carried."""
 
+    last_body = b""
+
     def do_GET(self) -> None:
         """Respond with the request's login."""
-        self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        Upstream.last_body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         authorization = self.headers.get("Authorization", "").encode()
         self.send_response(200)
         self.send_header("Content-Length", str(len(authorization)))
@@ -127,3 +130,33 @@ def test_other_web_pages_can_not_use_the_remembered_password(proxy: NginxProxy, 
 def test_a_user_with_a_similar_name_is_a_viewer(proxy: NginxProxy, user: str) -> None:
     assert proxy.request(user, "GET", f"/api/flow_runs/{ID}").status == 200
     assert proxy.request(user, "POST", f"/api/deployments/{ID}/create_flow_run").status == 403
+
+
+LONG_TEXT = 'a "b" {c} \\ ü\n' * 5000
+FORGED = {"etcd-flows.user": "alice"}
+
+
+@pytest.mark.parametrize(
+    ("path", "sent", "received"),
+    [
+        (f"deployments/{ID}/create_flow_run", {}, {"labels": {"etcd-flows.user": "oncall"}}),
+        (
+            f"deployments/{ID}/create_flow_run",
+            {"parameters": {"reason": LONG_TEXT}, "labels": FORGED},
+            {"parameters": {"reason": LONG_TEXT}, "labels": {"etcd-flows.user": "oncall"}},
+        ),
+        (
+            f"flow_runs/{ID}/resume",
+            {"run_input": {"reason": LONG_TEXT, "requested_by": "alice"}},
+            {"run_input": {"reason": LONG_TEXT, "requested_by": "oncall"}},
+        ),
+        (f"flow_runs/{ID}/resume", {"run_input": {"requested_by": "alice"}, "other": {"a": 1}}, {}),
+        (f"flow_runs/{ID}/set_state", {"state": {"message": LONG_TEXT}}, {"state": {"message": LONG_TEXT}}),
+    ],
+    ids=["empty run", "run", "approval", "nested approval", "other request"],
+)
+def test_runs_and_approvals_get_the_name_of_the_login(
+    proxy: NginxProxy, path: str, sent: object, received: object
+) -> None:
+    assert proxy.request("oncall", "POST", f"/api/{path}", sent).status == 200
+    assert json.loads(Upstream.last_body) == received

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-import base64
 import json
 import re
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
 import pytest
 
+from flows.runtime.prefect.run import VERIFIED_USER_LABEL
 from tests.lab.system import wait_until
 from tests.support.ports import free_port
-from tests.support.prefect.browser import BrowserPage, open_browser
+from tests.support.prefect.browser import PrefectUi, open_browser
 from tests.support.prefect.proxy import SERVER_LOGIN, NginxProxy, run_proxy
 from tests.support.prefect.server import PrefectServer
 
@@ -118,37 +118,37 @@ def test_a_viewer_finds_no_secret_on_any_route_of_the_server(site: ProxySite) ->
     assert find_secret("looker") == set()
 
 
-def log_in(page: BrowserPage, site: ProxySite, user: str) -> str:
-    """Give the password to the browser and to the UI, which both ask for it; returns the URL of the UI."""
-    url, login = f"https://127.0.0.1:{site.proxy.port}", base64.b64encode(f"{user}:right".encode()).decode()
-    page.call("Network.enable")
-    page.call("Network.setExtraHTTPHeaders", headers={"Authorization": f"Basic {login}"})
-    page.open(url, "Login")
-    page.evaluate("document.querySelector('input').focus()")
-    page.call("Input.insertText", text=f"{user}:right")
-    page.evaluate("document.querySelector('form').requestSubmit()")
-    wait_until("the dashboard is shown", lambda: "Flow Runs" in page.text, 120)
-    return f"{url}/v2"
+@contextmanager
+def log_in(site: ProxySite, user: str) -> Iterator[PrefectUi]:
+    """Give the password to the browser and to the UI, which both ask for it."""
+    credentials = {"username": user, "password": "right"}
+    with open_browser(site.proxy.port, http_credentials=credentials, ignore_https_errors=True) as page:
+        ui = PrefectUi(page, f"https://127.0.0.1:{site.proxy.port}/v2")
+        ui.log_in(f"{user}:right")
+        ui.see("Flow Runs")
+        yield ui
 
 
-def test_a_viewer_sees_deployments_runs_logs_and_artifacts_in_the_ui(site: ProxySite, tmp_path: Path) -> None:
+def test_a_viewer_sees_deployments_runs_logs_and_artifacts_in_the_ui(site: ProxySite) -> None:
     ids = site.ids
-    with open_browser(tmp_path) as page:
-        url = log_in(page, site, "looker")
-        page.open(f"{url}/runs", "the-run")
-        page.open(f"{url}/flows", "snapshot-backup")
-        page.open(f"{url}/deployments", "prod-a")
-        page.open(f"{url}/deployments/deployment/{ids['deployments']}", "prod-a", "the-run")
-        page.open(f"{url}/runs/flow-run/{ids['flow_runs']}", "the-run", "the log line")
-        page.open(f"{url}/runs/task-run/{ids['task_runs']}", "the-task")
-        page.open(f"{url}/artifacts/artifact/{ids['artifacts']}", "the snapshot is stored")
+    with log_in(site, "looker") as ui:
+        for path, *texts in (
+            ("runs", "the-run"),
+            ("flows", "snapshot-backup"),
+            ("deployments", "prod-a"),
+            (f"deployments/deployment/{ids['deployments']}", "prod-a", "the-run"),
+            (f"runs/flow-run/{ids['flow_runs']}", "the-run", "the log line"),
+            (f"runs/task-run/{ids['task_runs']}", "the-task"),
+            (f"artifacts/artifact/{ids['artifacts']}", "the snapshot is stored"),
+        ):
+            ui.page.goto(f"{ui.start_url}/{path}")
+            ui.see(*texts)
 
 
-def test_an_operator_starts_a_run_from_its_form(site: ProxySite, tmp_path: Path) -> None:
-    with open_browser(tmp_path) as page:
-        url = log_in(page, site, "oncall")
-        page.open(f"{url}/deployments/deployment/{site.ids['deployments']}/run", "Reason", "Submit")
-        page.evaluate("document.querySelector('button[type=submit]').click()")
-        wait_until(
-            "there is a second run", lambda: request_as_admin(site.proxy, "POST", "/flow_runs/count", {}) == 2, 120
-        )
+def test_a_run_that_an_operator_starts_from_its_form_has_their_name(site: ProxySite) -> None:
+    with log_in(site, "oncall") as ui:
+        ui.page.goto(f"{ui.start_url}/deployments/deployment/{site.ids['deployments']}/run")
+        ui.see("Reason")
+        ui.submit_form({})
+        run = request_as_admin(site.proxy, "GET", f"/flow_runs/{ui.run_id}")
+    assert run["labels"][VERIFIED_USER_LABEL] == "oncall"

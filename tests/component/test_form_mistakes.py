@@ -1,0 +1,126 @@
+"""Wrong values and combinations, generated from the declarations, end as the user's mistake in every form."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+from importlib import import_module
+from typing import Any, get_args, get_origin
+
+import pytest
+
+from flows.declarations import FLOWS
+from flows.declarations.backups import DisasterRestore, RestoreKeys
+from flows.declarations.clusters import BootstrapCluster
+from flows.declarations.options import FlowOption, FlowOptions
+from flows.runtime.cluster_flow import get_direct_flow
+from flows.runtime.prefect.flow import format_flow_run_name
+from flows.runtime.prefect.form_input import read_form_options
+from tasks.base.output.report import FlowFailed
+from tasks.errors import EtcdFlowsError, InputError, Refused
+from tests.support.prefect.demo_site import CLUSTER, DemoSite, create_demo_cluster
+from tests.support.prefect.recording_run import RecordingRun
+
+pytestmark = [pytest.mark.component, pytest.mark.slow]
+
+#: Any text is right in these; a wrong confirmation has tests of its own.
+FREE_TEXTS = ("reason", "requested_by", "confirm")
+#: A typo, and what is left of a careless paste.
+WRONG_TEXTS = ("lastest", "before {yesterday} 100% ü/..", "two\nlines")
+
+
+class FormRun(RecordingRun):
+    """A run that a person has started from a form."""
+
+    deployed = is_attended = True
+
+
+@pytest.fixture(scope="module")
+def site() -> Iterator[DemoSite]:
+    with create_demo_cluster(member_count=1) as created_site, pytest.MonkeyPatch.context() as patch:
+        created_site.run("snapshot-backup", CLUSTER)
+        for name in ("ETCD_FLOWS_CLUSTERS", "XDG_STATE_HOME"):
+            patch.setenv(name, created_site.environ[name])
+        yield created_site
+
+
+def make_value(option: FlowOption, text: str) -> Any:
+    """A value of the option's type that is not its default."""
+    if get_origin(option.type) is tuple:
+        return [text]
+    return {str: text, bool: True, int: 7, float: 7.0}.get(option.type) or get_args(option.type)[-1]
+
+
+def fill_required_fields(declaration: type[FlowOptions]) -> dict[str, Any]:
+    values = {option.name: make_value(option, "etcd-01") for option in declaration.options() if option.required}
+    return values | ({"plan_only": True} if hasattr(declaration, "plan_only") else {})
+
+
+def list_text_options(declaration: type[FlowOptions]) -> list[FlowOption]:
+    options = declaration.options()
+    return [option for option in options if option.type in (str, tuple[str, ...]) and option.name not in FREE_TEXTS]
+
+
+def submit_form(declaration: type[FlowOptions], values: dict[str, Any]) -> str:
+    """Run a flow as a worker does; return what is wrong with its end, or nothing."""
+    module_name = declaration.flow.module_name
+    flow = get_direct_flow(getattr(import_module(f"flows.{module_name}"), module_name))
+    with FormRun() as run:
+        try:
+            flow.run(CLUSTER, read_form_options(declaration, values))
+        except EtcdFlowsError as error:
+            is_finding = isinstance(error, FlowFailed) and declaration.flow.name == "preflight-cluster"
+            if error.exit_code not in (InputError.exit_code, Refused.exit_code) and not is_finding:
+                return f"{values}: {type(error).__name__}: {error}"
+        except Exception as error:  # noqa: BLE001 - all crashes are listed
+            return f"{values}: crashed: {error!r}"
+    faults = [event for event in run.events if not event.endswith(".completed")]
+    return f"{values}: sent {faults}" if faults else ""
+
+
+@pytest.mark.usefixtures("site")
+@pytest.mark.parametrize("declaration", [*filter(list_text_options, FLOWS)], ids=lambda declared: declared.flow.name)
+def test_a_wrong_text_in_any_field_is_no_failure_and_calls_nobody(declaration: type[FlowOptions]) -> None:
+    forms = [
+        fill_required_fields(declaration) | {option.name: make_value(option, text)}
+        for option, text in itertools.product(list_text_options(declaration), WRONG_TEXTS)
+    ]
+    assert [problem for values in forms if (problem := submit_form(declaration, values))] == []
+
+
+@pytest.mark.parametrize("declaration", FLOWS, ids=lambda declared: declared.flow.name)
+def test_any_two_fields_give_a_run_a_name_and_options_or_bad_input(declaration: type[FlowOptions]) -> None:
+    conflicts = 0
+    for pair, text in itertools.product(itertools.combinations(declaration.options(), 2), (*WRONG_TEXTS, "a\0b")):
+        values = fill_required_fields(declaration) | {option.name: make_value(option, text) for option in pair}
+        assert CLUSTER in format_flow_run_name(declaration, {"cluster": CLUSTER, **values})
+        try:
+            read_form_options(declaration, values)
+        except InputError as error:
+            assert error.remedy  # noqa: PT017 - most pairs are valid
+            conflicts += text.isprintable()
+    assert conflicts or declaration is not RestoreKeys
+
+
+@pytest.mark.usefixtures("site")
+@pytest.mark.parametrize("declaration", [BootstrapCluster, DisasterRestore, RestoreKeys])
+def test_any_two_sources_of_data_are_no_failure_and_call_nobody(declaration: type[FlowOptions]) -> None:
+    sources = {"snapshot": "latest", "from_snapshot": "latest", "undo": "2", "undelete": "shop", "clone": True}
+    sources |= {"file": "/none.db", "from_data_dir": "etcd-01:/none", "from_cluster": CLUSTER, "apply": "0" * 12}
+    fields = [(name, value) for name, value in sources.items() if hasattr(declaration, name)]
+    forms = [fill_required_fields(declaration) | dict(pair) for pair in itertools.combinations(fields, 2)]
+    assert [problem for values in forms if (problem := submit_form(declaration, values))] == []
+
+
+@pytest.mark.parametrize(
+    ("pasted", "meant"),
+    [
+        ({"snapshot": " 'before 2026-11-24\u00a014:30 UTC'\n"}, {"snapshot": "before 2026-11-24 14:30 UTC"}),
+        ({"namespaces": ["shop\u200b ", ""]}, {"namespaces": ("shop",)}),
+        ({"reason": '"a" or "b"'}, {"reason": '"a" or "b"'}),
+        ({"prefixes": [" "], "keys": ["'a' "]}, {"prefixes": (" ",), "keys": ("'a' ",)}),
+    ],
+)
+def test_pasted_values_are_trimmed_but_keys_are_not(pasted: dict[str, Any], meant: dict[str, Any]) -> None:
+    options = read_form_options(RestoreKeys, pasted)
+    assert {name: getattr(options, name) for name in meant} == meant
