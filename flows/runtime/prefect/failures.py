@@ -14,7 +14,7 @@ from prefect.client.schemas.objects import FlowRun
 from prefect.exceptions import PrefectException
 from prefect.runtime import flow_run
 
-from flows.declarations import FLOWS_BY_NAME
+from flows.declarations.backups import ContinuousBackup
 from flows.declarations.clusters import CheckCluster
 from flows.runtime.load import load_cluster_parameter
 from flows.runtime.overview_line import LinePart
@@ -40,7 +40,7 @@ def publish_run_success(run: FlowRun) -> None:
         return
     flow_name = str(flow_run.flow_name)
     publish_passed(str(run.parameters["cluster"]), ("run.failed", flow_name), ("cluster.unhealthy", _FILE_CHECK))
-    if not FLOWS_BY_NAME[flow_name].always_running:  # that does it at its start
+    if flow_name != ContinuousBackup.flow.name:  # that does it at its start
         with suppress(httpx.HTTPError, PrefectException), get_client(sync_client=True) as client:
             publish_end_of_crashes(client, run, flow_name)
 
