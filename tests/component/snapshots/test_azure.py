@@ -21,6 +21,7 @@ from azure.storage.blob import ContentSettings, generate_container_sas
 
 from tasks.data.snapshots.stores.azure import AzureBackend, AzureStore
 from tasks.data.snapshots.stores.probe import probe_store
+from tasks.data.snapshots.stores.retries import ReadPosition
 from tasks.errors import StoreError
 from tests.lab.conda import CondaUnavailable
 from tests.lab.system import run_outside_lab
@@ -55,6 +56,17 @@ def test_a_blob_that_is_marked_as_compressed_is_read_as_it_is_stored(azurite: Az
     assert isinstance(store._backend, AzureBackend)
     store._backend.get_blob_client("manifests/a.json").upload_blob(compressed, content_settings=settings)
     assert store.get("manifests/a.json") == compressed
+
+
+def test_a_read_is_resumed_only_on_the_same_blob(azurite: Azurite) -> None:
+    store, position = azurite.store(azurite.make_container()), ReadPosition()
+    store.put("data/x", b"first")
+    assert b"".join(store._backend.read("data/x", position)) == b"first"
+    position.offset = 2
+    assert b"".join(store._backend.read("data/x", position)) == b"rst"
+    store.put("data/x", b"second")
+    with pytest.raises(StoreError, match="replaced while it was read"):
+        next(store._backend.read("data/x", position))
 
 
 class IdentityEndpoint(BaseHTTPRequestHandler):

@@ -17,7 +17,7 @@ from concurrent.futures import Future
 from contextlib import AbstractContextManager, suppress
 from datetime import UTC
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from tasks.base.config.secrets import resolve_secret
 from tasks.base.config.snapshots import AzureSettings
@@ -91,10 +91,9 @@ class AzureBackend(StoreBackend):
         with self.translate_errors(f"read {key}"):
             from azure.core import MatchConditions
 
-            condition = MatchConditions.IfNotModified if position.etag else None
-            download = self.get_blob_client(key).download_blob(
-                offset=position.offset or None, etag=position.etag or None, match_condition=condition
-            )
+            same_blob: dict[str, Any] = {"etag": position.etag, "match_condition": MatchConditions.IfNotModified}
+            blob = self.get_blob_client(key)
+            download = blob.download_blob(offset=position.offset or None, **(same_blob if position.etag else {}))
             position.etag = download.properties.etag or ""
             for block in download.chunks():  # the library makes sure that all are of the same version of the blob
                 for offset in range(0, len(block), _READ_CHUNK_BYTES):
