@@ -61,7 +61,7 @@ def _publish_metrics(observation: Observation) -> Iterator[Finding]:
     ]
     updates += [prometheus_cert_metrics(name, expiry) for name, expiry in read_prometheus_expiry(observation).items()]
     updates.append(application_cert_metrics(cluster, read_application_certificates(observation)))
-    if problem := publish_metrics(cluster, *updates):
+    if problem := publish_metrics(cluster, *updates, known_catalogs=observation.catalogs):
         remedy = (
             "until check-cluster can report to Prometheus again, alerts about backups, certificates and clocks use "
             "outdated values"

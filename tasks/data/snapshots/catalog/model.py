@@ -223,6 +223,7 @@ class Catalog:
     segments: tuple[ChangeSegment, ...] = field(default=(), repr=False)
     ignored_segments: tuple[IgnoredSegment, ...] = field(default=(), repr=False)
     has_all_segments: bool = True  # False if the store has too many to list them
+    has_all_snapshots: bool = True  # False if some were left out
 
     @cached_property
     def newest_backup(self) -> CatalogEntry | None:
@@ -323,6 +324,7 @@ class Catalog:
         """Return a copy of the catalog without the snapshots with these ids."""
         return replace(
             self,
+            has_all_snapshots=self.has_all_snapshots and not snapshot_ids,
             entries=tuple(entry for entry in self.entries if entry.id not in snapshot_ids),
             objects={
                 snapshot_id: objects for snapshot_id, objects in self.objects.items() if snapshot_id not in snapshot_ids

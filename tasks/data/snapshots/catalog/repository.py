@@ -113,9 +113,9 @@ def read_repository(
     Args:
         patience: See :func:`~tasks.data.snapshots.stores.cluster_stores.run_on_stores`.
         use_cache, only_latest: See :func:`~tasks.data.snapshots.catalog.listing.read_catalog`.
-        known: Catalogs that this run has just read; their stores are not read again.
+        known: Catalogs that this run has just read; the stores of complete ones are not read again.
     """
-    known_by_store = {catalog.store: catalog for catalog in known}
+    known_by_store = {catalog.store: catalog for catalog in known if catalog.has_all_snapshots}
 
     def read(store: SnapshotStore) -> Catalog:
         if store.name in known_by_store:
