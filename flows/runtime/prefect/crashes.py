@@ -9,6 +9,7 @@ from prefect.client.orchestration import SyncPrefectClient
 from prefect.client.schemas.filters import FlowRunFilter
 from prefect.client.schemas.objects import FlowRun
 from prefect.client.schemas.sorting import FlowRunSort
+from prefect.events.schemas.automations import AutomationCore
 
 from flows.declarations.backups import ContinuousBackup, SnapshotBackup
 from flows.declarations.clusters import CheckCluster
@@ -38,7 +39,8 @@ def publish_end_of_crashes(client: SyncPrefectClient, run: FlowRun, flow_name: s
         offset += len(page)
         for automation in page:
             if automation.name.startswith(REPEATED_CRASH_AUTOMATION):
-                client.update_automation(automation.id, automation)
+                fields = automation.model_dump(include={"name", "description", "enabled", "trigger", "actions"})
+                client.update_automation(automation.id, AutomationCore.model_validate(fields))
 
 
 def _was_crash_reported(client: SyncPrefectClient, run: FlowRun, flow_name: str) -> bool:
