@@ -110,7 +110,7 @@ def test_a_repair_waits_for_approval_and_ends_if_the_fault_has_gone(service: Ser
     service.check()
     assert "The service has prepared this repair" in service.wait_for_message("etcd-02 has lost its data")
     (unneeded,) = service.list_repairs()
-    assert "replace-member on" in service.wait_for_message(f"flow-run/{unneeded['id']}")
+    assert "promote etcd-02" in service.wait_for_message(f"flow-run/{unneeded['id']}")
     site.run(*CLI, "replace-member", "real", "etcd-02", "--confirm", "real")
     service.check()
     assert "the fault has gone" in service.wait_for_state(unneeded, "Skipped")

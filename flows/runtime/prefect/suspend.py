@@ -195,7 +195,7 @@ def _render_phases(plan: Plan) -> list[Block]:
     if plan.summary:
         return []
     phases = "; ".join(phase.name for phase in plan.phases)
-    return [Text(f"{plan.cluster}: {plan.flow} on {', '.join(plan.hosts)} will: {phases}")]
+    return [Text(f"{plan.cluster}: {plan.flow} will: {phases}")]
 
 
 def _describe_how_to_approve(deadline: datetime, run_url: str) -> str:
