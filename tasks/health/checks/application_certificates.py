@@ -46,14 +46,14 @@ def judge_expiry(cluster: Cluster, record: CertificateRecord, now: datetime) -> 
     text = f"the certificate of {record.name} {'expires' if days_left > 0 else 'expired'} on {record.expiry:%Y-%m-%d}"
     if days_left >= CERTIFICATE_WARNING_DAYS:
         return Finding.ok(text)
+    # The command is in the text, since `status` shows no remedies.
+    problem = Message(f"{text}; to renew it: ", record.build_renewal_command(cluster).in_backticks)
     remedy = Message(
-        "run ",
-        record.build_renewal_command(cluster).in_backticks,
-        ", and give the application the new files; or, if it is no longer in use, ",
+        "renew it, and give the application the new files; or, if it is no longer in use, run ",
         record.build_dismissal_command(cluster).in_backticks,
     )
     is_urgent = days_left < min(CERTIFICATE_ERROR_DAYS, record.days / 3)
-    return Finding.error(text, remedy) if is_urgent else Finding.warning(text, remedy)
+    return Finding.error(problem, remedy) if is_urgent else Finding.warning(problem, remedy)
 
 
 CHECKS = (Check("certificates/applications", _recorded_certificates, application_certificate_findings),)
