@@ -28,9 +28,13 @@ def test_a_cluster_with_wal_dir_is_reported_and_started_but_not_restored(
     ExternalCluster.discover(product, hosts, layout.etcdctl_command, *layout.setup).etcdctl(hosts[0], "put kept value")
     product.run_ok("snapshot-backup")
 
-    promises = product.run("check-cluster").json["promises"]
-    assert [promise["state"] for promise in promises] == ["kept", "broken", "kept", "kept", "broken"]
-    assert all("wal-dir" in promise["evidence"] for promise in promises if promise["state"] == "broken")
+    report = product.run("check-cluster").json
+    assert [promise["state"] for promise in report["promises"]] == ["kept", "broken", "kept", "kept", "broken"]
+    errors = [finding for finding in report["findings"] if finding["level"] == "error"]
+    assert {(error["check"], "wal-dir" in error["text"]) for error in errors} == {
+        ("replacement", True),
+        ("restore", True),
+    }, report["promises"]
     assert "wal-dir" in product.run("disaster-restore", "--snapshot", "latest", "--plan").errors[0]["message"]
 
     hosts[2].exec(f"systemctl stop {layout.unit}")
