@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from tasks.base.config.load import ClusterFileError
-from tasks.data.clients.declared_users import UserChanges, diff_users
+from tasks.data.clients.declared_users import CREATED_ROLE, UserChanges, diff_users
 from tasks.machines.etcd.users import AuthSetup, list_auth_requests
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text
 
@@ -38,6 +40,27 @@ def test_a_user_that_was_made_by_hand_stays_when_its_client_leaves_the_file() ->
     by_hand = AuthSetup(users={"a": frozenset(), "b": frozenset({"mine"})}, roles={"mine": frozenset()})
     changes = diff("", diff("a: {prefixes: [/a/]}", by_hand).target)
     assert (changes.foreign_users, changes.target.users["b"]) == (["a", "b"], by_hand.users["b"])
+
+
+@pytest.mark.parametrize(("client", "user"), [("a", "a"), ("kube-apiserver", "kube-apiserver-etcd-client")])
+def test_an_admin_that_was_made_by_hand_loses_access_with_its_entry(client: str, user: str) -> None:
+    by_hand = AuthSetup(users={user: frozenset(), "b": frozenset({"root"})})
+    changes = diff("", diff(f"{client}: {{admin: true}}", by_hand).target)
+    assert (changes.target.users[user], changes.takes_access_from(user)) == (frozenset(), True)
+    assert changes.target.users["b"] == {"root"}
+
+
+@pytest.mark.parametrize(("user", "takes_access"), [("gone-etcdctl", False), ("previous-login", True)])
+def test_of_our_own_users_only_that_of_a_host_is_removed_without_a_confirmation(user: str, takes_access: bool) -> None:
+    setup = diff("", AuthSetup()).target
+    changes = diff("", replace(setup, users={**setup.users, user: frozenset({CREATED_ROLE, "root"})}))
+    assert (changes.changed_users, changes.takes_access_from(user)) == ([user], takes_access)
+
+
+def test_a_password_that_is_not_text_counts_as_unreadable(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("APP_PASSWORD", "caf\udce9")
+    passwords = diff("a: {admin: true, password: 'env:APP_PASSWORD'}", AuthSetup()).passwords
+    assert (passwords.values, list(passwords.errors)) == ({}, ["a"])
 
 
 def test_authentication_is_enabled_last() -> None:

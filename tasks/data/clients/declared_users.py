@@ -116,10 +116,12 @@ def read_passwords(users: Mapping[str, DeclaredUser]) -> Passwords:
             continue
         try:
             password = user.read_password()
-            if len(password.reveal().encode(errors="surrogateescape")) > MAX_PASSWORD_BYTES:
+            if len(password.reveal().encode()) > MAX_PASSWORD_BYTES:
                 message = f"the password of {name} is longer than the {MAX_PASSWORD_BYTES} bytes that etcd accepts"
                 raise InputError(message, remedy="choose a shorter one")
             passwords.values[name] = password
+        except UnicodeEncodeError:  # an environment variable can have any bytes
+            passwords.errors[name] = InputError(f"the password of {name} is not UTF-8 text", remedy="choose another")
         except InputError as error:
             passwords.errors[name] = error
     return passwords
@@ -167,7 +169,7 @@ class UserChanges:
         if not self.current.is_enabled or not roles:
             return False
         if name not in self.target.users:  # a host that has left the cluster has no use for its etcdctl
-            return roles != {CREATED_ROLE, ROOT}
+            return roles != {CREATED_ROLE, ROOT} or not name.endswith(ETCDCTL_CN_SUFFIX)
         if self.wrong_passwords.get(name, "none") != "none":
             return True
         if ROOT in self.target.users[name]:
@@ -233,4 +235,6 @@ def _list_kept_users(
     """Yield the users that stay even if they are not declared, with the roles that they keep."""
     for name, roles in current.users.items():
         if CREATED_ROLE not in roles or (keeps_host_users and roles <= kept_roles):
-            yield name, roles & kept_roles
+            # The entry of a client has replaced the user's own roles, so its role root came from there, too.
+            ended_entries = (roles - kept_roles) & {client_role(name), client_role(API_SERVER_CLIENT)}
+            yield name, (roles & kept_roles) - ({ROOT} if ended_entries else set())
