@@ -12,7 +12,7 @@ import re
 import shlex
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -147,6 +147,8 @@ def run_monitoring(
     request = MonitoringExportRequest(target, directory, prometheus_url, release)
     directory = request.directory or get_invoking_directory() / f"etcd-{cluster.name}"
     check_certificate_can_be_exported(cluster)
+    if not cluster.is_externally_managed:  # an adoption may have left it in the file, and its user is an admin
+        cluster = replace(cluster, client_certificate=None)
     client_files = _load_client_files(cluster)
     files = _render_files(cluster, request, str(directory.resolve()), client_files)
     with as_invoking_user():

@@ -18,7 +18,12 @@ from tasks.base.config.etcd import PkiSettings
 from tasks.base.config.load import load_cluster
 from tasks.health.checks.certificates import client_certificate_findings
 from tasks.machines.pki.authority import create_ca
-from tasks.machines.pki.certificates import certificate_to_pem, create_ca_certificate
+from tasks.machines.pki.certificates import (
+    certificate_common_name,
+    certificate_to_pem,
+    create_ca_certificate,
+    parse_pem_certificates,
+)
 from tests.support.cli.outputs import assert_matches_schema, invoke
 from tests.support.cli.subprocess_runner import CLI
 from tests.support.config.cluster_files import MINIMAL
@@ -162,6 +167,16 @@ def test_the_operator_is_told_to_export_again_after_replacing_a_client_certifica
     assert "run this command again whenever you replace" in output
     (finding,) = client_certificate_findings(load_cluster(str(tmp_path / "cluster.yaml")).cluster)
     assert "export them again" in str(finding.remedy)
+
+
+def test_an_adopted_cluster_does_not_export_the_certificate_of_its_admin(tmp_path: Path) -> None:
+    create_ca(PkiSettings(state_dir=tmp_path / "state"), "prod-a", datetime.now(UTC))
+    write_client_certificate(tmp_path)
+    files = "client_certificate: {ca: client.crt, cert: client.crt, key: client.key}"
+    result = run(tmp_path, f"{MINIMAL}{OVER_TLS}{files}\npki: {{state_dir: {tmp_path / 'state'}}}\n")
+    assert result.exit_code == 0, result.output
+    (exported,) = parse_pem_certificates((tmp_path / "out/etcd-prod-a.tls/client.crt").read_bytes())
+    assert certificate_common_name(exported) == "prometheus"
 
 
 def test_the_certificate_is_kept_if_its_key_cannot_be_read(tmp_path: Path) -> None:
