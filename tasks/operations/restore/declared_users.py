@@ -11,13 +11,16 @@ from typing import NamedTuple
 from tasks.base.config.secrets import Secret
 from tasks.base.messages import Command, Message, Wording
 from tasks.data.clients.declared_users import UserChanges, diff_users
+from tasks.data.clients.issued_certificates import read_issued_certificates
 from tasks.data.cluster.state import ClusterState
 from tasks.data.snapshots.database import messages
 from tasks.data.snapshots.database.bolt_file import BoltFile, BoltItem
 from tasks.data.snapshots.database.contents import DatabaseContents
 from tasks.machines.etcd.users import AuthSetup, PasswordMatch, Permission
+from tasks.operations.restore.auth import PreviousAuth
 from tasks.operations.restore.login import has_password, hash_password
 from tasks.operations.restore.source import RestoreSource
+from tasks.operations.shared_steps.users import describe_locked_out_certificates
 
 
 class RestoredUsers(NamedTuple):
@@ -27,7 +30,9 @@ class RestoredUsers(NamedTuple):
     notes: tuple[Wording, ...]
 
 
-def plan_restored_users(state: ClusterState, source: RestoreSource) -> RestoredUsers:
+def plan_restored_users(
+    state: ClusterState, source: RestoreSource, previous_auth: PreviousAuth | None
+) -> RestoredUsers:
     """Compare the data with ``clients``; without that section, or without a difference, no bucket is replaced."""
     if state.cluster.clients is None:
         return RestoredUsers({}, ())
@@ -40,7 +45,11 @@ def plan_restored_users(state: ClusterState, source: RestoreSource) -> RestoredU
 
     # A lost host can't show its certificates, of which an API server may have a copy.
     changes = diff_users(state.cluster, state.facts, _read_auth_setup(source), match_password, keeps_host_users=True)
-    return RestoredUsers({} if changes.is_empty else _encode_buckets(contents, changes), tuple(_list_notes(changes)))
+    notes = list(_list_notes(changes))
+    if previous_auth and not previous_auth.status.is_enabled:  # until now, every certificate had access
+        certificates = read_issued_certificates(state.cluster, source.others.unread_stores)
+        notes += describe_locked_out_certificates(state.cluster, changes, certificates)
+    return RestoredUsers({} if changes.is_empty else _encode_buckets(contents, changes), tuple(notes))
 
 
 def _read_auth_setup(source: RestoreSource) -> AuthSetup:
