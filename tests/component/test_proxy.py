@@ -150,10 +150,12 @@ FORGED = {"etcd-flows.user": "alice"}
             {"run_input": {"reason": LONG_TEXT, "requested_by": "alice"}},
             {"run_input": {"reason": LONG_TEXT, "requested_by": "oncall"}},
         ),
+        (f"deployments/{ID}/create_flow_run", json.dumps({"labels": FORGED}).encode("utf-8-sig"), []),
+        (f"deployments/{ID}/create_flow_run", json.dumps({"labels": FORGED}).encode("utf-16-le"), []),
         (f"flow_runs/{ID}/resume", {"run_input": {"requested_by": "alice"}, "other": {"a": 1}}, {}),
         (f"flow_runs/{ID}/set_state", {"state": {"message": LONG_TEXT}}, {"state": {"message": LONG_TEXT}}),
     ],
-    ids=["empty run", "run", "approval", "nested approval", "other request"],
+    ids=["empty run", "run", "approval", "run with a BOM", "run in UTF-16", "nested approval", "other request"],
 )
 def test_runs_and_approvals_get_the_name_of_the_login(
     proxy: NginxProxy, path: str, sent: object, received: object

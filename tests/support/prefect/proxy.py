@@ -78,7 +78,7 @@ class NginxProxy:
         connection.request(
             method,
             path,
-            None if body is None else json.dumps(body),
+            body if isinstance(body, bytes | None) else json.dumps(body),
             headers={"Authorization": f"Basic {login}", **headers},
         )
         return connection.getresponse()
