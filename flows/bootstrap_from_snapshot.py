@@ -14,6 +14,7 @@ from flows.declarations.clusters import BootstrapCluster
 from flows.reports.restore import RestoreReport, report_creation_plan, report_restore
 from flows.runtime.apply import apply_plan
 from flows.runtime.load import load_cluster_parameter
+from flows.runtime.requester import name_requester
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message, Options, list_options
 from tasks.base.overrides import Override
@@ -132,5 +133,5 @@ def build_snapshot_request(cluster: Cluster, options: BootstrapCluster) -> Snaps
     owner = load_cluster_parameter(options.from_cluster).cluster if options.from_cluster else cluster
     check_store_configured(owner, choice)
     accept = (*options.accept, Override.OTHER_CLUSTER, Override.NO_BUMP) if options.clone else options.accept
-    request = RestoreRequest(choice, accept, creates_cluster=True, clone=options.clone)
+    request = RestoreRequest(choice, accept, requested_by=name_requester(""), creates_cluster=True, clone=options.clone)
     return SnapshotRequest(owner, request)
