@@ -74,9 +74,25 @@ def select_restore_source(
     if not cluster.snapshots.stores:
         return _fetch_newest_data(state, SnapshotRepository(cluster, {}, (), {}), (), choice, accept, scratch)
     with open_repository_with_pending_changes(cluster, choice.store, only_latest=True) as repository:
-        own_snapshots = repository.filter_by_cluster_uuid(uuid)
-        _check_newest_data_usable(own_snapshots, accept)
-        return _fetch_newest_data(state, repository, own_snapshots.catalogs, choice, accept, scratch)
+        if not _needs_omitted_snapshots(state, repository):
+            return _fetch_newest_of_cluster(state, repository, choice, accept, scratch)
+    with open_repository_with_pending_changes(cluster, choice.store) as repository:
+        return _fetch_newest_of_cluster(state, repository, choice, accept, scratch)
+
+
+def _needs_omitted_snapshots(state: ClusterState, repository: SnapshotRepository) -> bool:
+    """Whether a member has stopped among backups that were not read: only those show if the others lost its writes."""
+    data_dirs = [facts.data_dir for name, facts in state.facts.items() if name not in state.views]
+    times = [time for data_dir in data_dirs for time in (data_dir.database_written, data_dir.log_written) if time]
+    return any(catalog.may_omit_snapshots_after(time) for catalog in repository.catalogs for time in times)
+
+
+def _fetch_newest_of_cluster(
+    state: ClusterState, repository: SnapshotRepository, choice: SnapshotChoice, accept: Collection[str], scratch: Path
+) -> RestoreSource:
+    own_snapshots = repository.filter_by_cluster_uuid(find_cluster_uuid(state.cluster, state.facts))
+    _check_newest_data_usable(own_snapshots, accept)
+    return _fetch_newest_data(state, repository, own_snapshots.catalogs, choice, accept, scratch)
 
 
 def _fetch_newest_data(

@@ -10,8 +10,10 @@ from typing import Any
 
 import pytest
 
+from tasks.data.copies.data_copy import DataCopy
 from tasks.data.copies.latest import find_latest_stored_state, list_unusable_newer_data
 from tasks.data.copies.marks import make_compared_mark
+from tasks.data.copies.stored_copies import list_stored_copies
 from tasks.data.snapshots.catalog import Catalog, read_catalog
 from tasks.data.snapshots.format.manifest import Manifest, manifest_key
 from tasks.data.snapshots.format.marks import Split, make_verification_mark, write_mark
@@ -101,3 +103,22 @@ def test_few_snapshots_give_the_same_latest_as_all(history: str, tmp_path: Path)
     assert ("unclear" in describe_latest(shortlist)) == is_ambiguous
     assert len(shortlist.entries) <= max_read
     assert not shortlist.orphans, "what was not read is no data without a manifest"
+
+
+def test_a_member_that_stopped_among_unread_backups_needs_them(tmp_path: Path) -> None:
+    store = DirectoryStore("local", tmp_path, "prod-a")
+    history = add_history(store)
+    shortlist, complete = (read_catalog(store, "prod-a", TRUSTED, only_latest=flag) for flag in (True, False))
+    # The others were reset, and passed its revision only five backups later.
+    stopped_at, revision = history[9].finished + 60, history[15].revision_min
+    directory = DataCopy("etcd-03:/data", "directory", history[9].etcd_cluster_id, 0, revision, stopped_at)
+
+    def is_head(catalog: Catalog) -> bool:
+        heads = list_stored_copies([catalog]).take_inventory(NOW, [directory]).heads
+        return directory.name in [head.name for head in heads]
+
+    assert is_head(complete)
+    assert not is_head(shortlist)
+    assert shortlist.may_omit_snapshots_after(stopped_at)
+    assert not shortlist.may_omit_snapshots_after(history[-2].finished)
+    assert not complete.may_omit_snapshots_after(stopped_at)

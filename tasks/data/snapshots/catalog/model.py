@@ -320,6 +320,10 @@ class Catalog:
         prefix = f"{mark_key_prefix(snapshot_id)}pin-"
         return [info.key for info in self.objects.get(snapshot_id, ()) if info.key.startswith(prefix)]
 
+    def may_omit_snapshots_after(self, time: float) -> bool:
+        """Whether one that was not read may be later than a Unix time; the newest two are always read."""
+        return not self.has_all_snapshots and any(entry.manifest.started > time for entry in self.entries[1:2])
+
     def without_snapshots(self, snapshot_ids: Collection[str]) -> Catalog:
         """Return a copy of the catalog without the snapshots with these ids."""
         return replace(
