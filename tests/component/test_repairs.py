@@ -51,7 +51,7 @@ class Service:
 
     def list_repairs(self) -> list[dict[str, Any]]:
         runs = [*self.site.runs("replace-member"), *self.site.runs("replace-member", started=False)]
-        return sorted(runs, key=lambda run: run["created"])
+        return sorted((run for run in runs if run["deployment_id"]), key=lambda run: run["created"])
 
     def wait_for_message(self, text: str, count: int = 1) -> str:
         def list_bodies() -> list[str]:
