@@ -335,7 +335,10 @@ class _Upload:
         destination = self.destination
         with ThreadPoolExecutor(1, thread_name_prefix="hash") as pool:
             checksums = pool.submit(compute_block_checksums, Path(self.file.name), destination.sha256)
-            host_checksums = self._copy_on_host(similar)
+            try:
+                host_checksums = self._copy_on_host(similar)
+            except CommandTimeout:  # its source hangs; without similar data, all blocks differ
+                host_checksums = self._copy_on_host(similar._replace(print_script=":\n"))
         for offsets in find_differing_ranges(destination.bytes, checksums.result(), host_checksums):
             for offset in offsets[::PUSH_RANGE_BYTES]:
                 self.retry_policy.run(partial(self._send_range, offset, offsets.stop))

@@ -126,6 +126,16 @@ def test_a_host_with_similar_data_gets_only_the_blocks_that_differ(
     assert list_names(target.parent) == ["target"]
 
 
+def test_a_file_is_sent_whole_if_the_source_of_similar_data_hangs(
+    shell: Shell, source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(transfer, "timeout_for_bytes", lambda size: 5)
+    target, content = tmp_path / "target", source.read_bytes()
+    similar = SimilarData("printf start; sleep 15\n", str(tmp_path))
+    push_file(shell, source, str(target), sha256=hashlib.sha256(content).hexdigest(), similar=similar)
+    assert target.read_bytes() == content
+
+
 def compressible_data(size: int) -> bytes:
     """Return ``size`` bytes that compress well."""
     return b"".join(b"%d: the same again, and again\n" % number for number in range(size // 20))[:size]
