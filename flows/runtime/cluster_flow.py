@@ -141,8 +141,11 @@ def _keep_overview_current(cluster: Cluster, *, is_monitor: bool = False) -> Ite
     try:
         with _publish_store_changes(cluster):
             yield
-    except (EtcdFlowsError, ApprovalNeeded) as error:
-        update(error if isinstance(error, EtcdFlowsError) else None)
+    except ApprovalNeeded:
+        update(None)
+        raise
+    except Exception as error:  # after a crash, the page is as doubtful as after any failure
+        update(error if isinstance(error, EtcdFlowsError) else EtcdFlowsError(type(error).__name__))
         raise
     update(None)
 
