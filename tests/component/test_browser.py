@@ -59,7 +59,7 @@ def read_signs(ui: PrefectUi) -> str:
 
 
 def test_a_check_with_broken_promises_is_not_green(ui: PrefectUi, site: DemoSite) -> None:
-    wait_until("the first check is published", lambda: site.count_runs("check-cluster", "FAILED", "COMPLETED"), 240)
+    wait_until("the first check is published", lambda: site.count_runs("check-cluster", "FAILED", "COMPLETED") > 0, 240)
     assert read_signs(ui) == "✓✓✓✗✗", "there is no backup yet"
     ui.follow("runs")
     ui.follow(f"check {CLUSTER}")

@@ -14,7 +14,7 @@ from prefect.client.orchestration import SyncPrefectClient
 from prefect.client.schemas.filters import FlowFilter, FlowRunFilter
 from prefect.client.schemas.objects import FlowRun
 from prefect.client.schemas.sorting import FlowRunSort
-from prefect.states import Scheduled
+from prefect.states import Scheduled, State
 
 from flows.declarations import FLOWS_BY_NAME
 from flows.declarations.options import DEPLOYMENT_TAG, SHARED_DEPLOYMENT_TAG
@@ -71,7 +71,7 @@ def label_upcoming_runs(client: SyncPrefectClient, file_name: str, end: datetime
     """
     for run in _list_upcoming_runs(client, file_name):
         due = run.next_scheduled_start_time
-        state = Scheduled(scheduled_time=due)
+        state: State[None] = Scheduled(scheduled_time=due)
         if end and due and due < end:
             message = f"{file_name} is {describe_pause(end)}"
             state = Scheduled(scheduled_time=due, name=WILL_BE_SKIPPED_STATE, message=message)

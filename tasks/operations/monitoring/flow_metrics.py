@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import hashlib
 import math
 import posixpath
@@ -13,13 +12,13 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
-from typing import BinaryIO, Literal
+from typing import Literal
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.monitoring import TEXTFILE_DIRECTORY
 from tasks.base.local import state_dir as store
+from tasks.base.local.file_locks import try_lock
 from tasks.base.local.no_links import open_regular_file
-from tasks.base.polling import poll_for
 from tasks.data.clients.issued_certificates import IssuedCertificates
 from tasks.data.copies.lost_keys import list_reported_lost_keys
 from tasks.data.snapshots.backup_age import CLOCK_SKEW_TOLERANCE, max_backup_age_seconds
@@ -439,7 +438,8 @@ def edit_local_file(path: Path, edit: Callable[[str], str]) -> None:
     try:
         # A missing directory is not created: nothing would read the file.
         with open_regular_file(path.with_name(f".{path.name}.lock"), create_mode=0o660) as lock:
-            _wait_for_lock(lock)
+            if not try_lock(lock, _LOCK_SECONDS):  # the owner of the directory could hold it, and so stop all flows
+                raise TimeoutError(f"another process has held its lock for {_LOCK_SECONDS:g} s")
             text = ""
             with suppress(FileNotFoundError), open_regular_file(path) as file:
                 text = file.read(_MAX_FILE_BYTES).decode(errors="replace")
@@ -450,15 +450,6 @@ def edit_local_file(path: Path, edit: Callable[[str], str]) -> None:
             state="Prometheus keeps seeing the previous values",
             remedy="give monitoring.textfile_directory a directory that node_exporter reads and this user can write to",
         ) from error
-
-
-def _wait_for_lock(lock: BinaryIO) -> None:
-    """Wait for the lock, but not forever: the owner of the directory could hold it, and so stop all flows."""
-    for _ in poll_for(_LOCK_SECONDS, interval=0.05):
-        with suppress(BlockingIOError):
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            return
-    raise TimeoutError(f"another process has held its lock for {_LOCK_SECONDS:g} s")
 
 
 def edit_remote_file(shell: Shell, path: str, edit: Callable[[str], str]) -> None:

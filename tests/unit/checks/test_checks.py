@@ -99,7 +99,9 @@ def test_the_check_and_the_alert_report_an_expiring_ca_at_the_same_time(ca_days:
     expiries = {"peer": now + timedelta(days=min(ca_days, 60)), "ca": now + timedelta(days=ca_days)}
     finding = first_expiry_finding(CLUSTER, "etcd-01", expiries, "trust")
     assert (finding.level, "rotate-ca" in finding.remedy) == (level, level != "ok")
-    groups = build_alert_rule_groups(replace(CLUSTER, monitoring=MonitoringSettings(textfile_directory="/metrics")))
+    groups = build_alert_rule_groups(
+        replace(CLUSTER, monitoring=MonitoringSettings(textfile_directory=Path("/metrics")))
+    )
     rules = [rule for group in groups for rule in group["rules"] if rule["alert"] == "EtcdCaEnds"]
     fired_count = sum(ca_days * 86400 < int(rule["expr"].split()[-1]) for rule in rules)
     assert ("ok", "warning", "error")[fired_count] == level

@@ -164,7 +164,7 @@ def test_a_record_without_roots_copy_counts_only_with_a_majority(hosts: int, cou
 def test_a_record_of_a_newer_format_is_refused_if_it_would_count(field: str, hosts: int, is_refused: bool) -> None:
     records = {"record": "", field: '{"format": "etcd-flows-timeline/2"}'}
     facts = {host.name: make_member_facts(host) for host in HOSTS}
-    facts |= {host.name: make_member_facts(host, **records) for host in HOSTS[:hosts]}  # type: ignore[arg-type]
+    facts |= {host.name: make_member_facts(host, **records) for host in HOSTS[:hosts]}
     with pytest.raises(Refused, match="too old to read it") if is_refused else nullcontext():
         check_record_formats(facts, CLUSTER.quorum)
 
