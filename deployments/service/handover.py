@@ -23,6 +23,7 @@ from deployments.service.layout import (
     ACCOUNT_NAME,
     CLUSTERS_DIR,
     SERVICE_HOME,
+    find_foreign_link,
     find_service_file,
     is_hidden_from_unit,
     is_service_file,
@@ -171,6 +172,15 @@ def _use_service_key(handover: Handover, named: NamedPath) -> None:
         _set_path(handover, named, SERVICE_SSH_KEY)
 
 
+def _check_no_foreign_link(handover: Handover, path: Path) -> None:
+    """Whoever has made a link on the way would choose what the service is given."""
+    if link := find_foreign_link(path, handover.operator.uid):
+        raise Refused(
+            f"{path} leads to {os.path.realpath(path)} through another user's link, {link}",
+            remedy=f"if the service is to have that, name it without the link in {handover.file}",
+        )
+
+
 def _plan_copy(handover: Handover, path: Path, target_path: Path, what: str) -> None:
     source, target = Place(path, handover.operator), Place(target_path)
     if list_missing_files(source, target):
@@ -181,6 +191,7 @@ def _plan_copy(handover: Handover, path: Path, target_path: Path, what: str) -> 
 
 def plan_release_copy(handover: Handover, path: Path) -> Path:
     """Add the step that copies a directory or a tarball with releases to the service's home, and return its path."""
+    _check_no_foreign_link(handover, path)
     target = SERVICE_HOME / "releases" / path.name
     _plan_copy(handover, path, target, "releases")
     return target
@@ -188,6 +199,7 @@ def plan_release_copy(handover: Handover, path: Path) -> Path:
 
 def _plan_file_copy(handover: Handover, named: NamedPath, other_paths: set[Path]) -> None:
     """A file next to the cluster file stays next to it, unless it would pass for a cluster, or its name is taken."""
+    _check_no_foreign_link(handover, named.path)
     key_name = ".".join(map(str, named.key))
     target = CLUSTERS_DIR / named.path.name
     if named.path.parent != handover.file.parent or target.suffix in (".yaml", ".yml") or target in other_paths:
@@ -249,10 +261,13 @@ def _plan_store(handover: Handover, named: NamedPath, *, is_hidden: bool) -> Non
     directory = Path(os.path.realpath(named.path))
     if handover.is_service_file and named.path.is_relative_to(SERVICE_HOME):
         return
+    if is_hidden:
+        _check_no_foreign_link(handover, named.path)
     if not is_hidden or not is_hidden_from_unit(directory):  # it may be a link from a home to another disk
         directory = directory if is_hidden else named.path
         _plan_shared_directory(handover, named._replace(path=directory), is_hidden=False)
         if operator.uid != service.uid and _get_owner(directory / name) == operator.uid:
+            _check_no_foreign_link(handover, directory)
             summary = f"make {ACCOUNT_NAME} the owner of the backups in {directory / name}"
             give = partial(_give_to_service, directory / name, operator)
             handover.preparations.append(ServiceStep(summary, give))
@@ -306,6 +321,7 @@ def _plan_shared_directory(handover: Handover, named: NamedPath, *, is_hidden: b
         raise InputError(f"{directory} does not exist", remedy="create it, or mount its file system")
     _set_path(handover, named, directory)
     if not get_service_account().may_access(directory, _READ_AND_WRITE):
+        _check_no_foreign_link(handover, directory)
         summary = f"let {ACCOUNT_NAME} write to {directory}, with an ACL"
         handover.preparations.append(ServiceStep(summary, partial(_grant_access, directory.resolve())))
 

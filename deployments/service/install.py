@@ -7,6 +7,7 @@ that was installed by hand is taken over, and an interrupted run is resumed.
 from __future__ import annotations
 
 import os
+import shlex
 import socket
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -20,7 +21,16 @@ from deployments.service.access import plan_host_access, plan_service_key, read_
 from deployments.service.environment import collect_variables, plan_variables
 from deployments.service.file_values import ClusterText
 from deployments.service.handover import Handover, plan_cluster_file, plan_named_paths, read_cluster
-from deployments.service.layout import ACCOUNT_NAME, CLUSTERS_DIR, SERVICE_HOME, UNVERIFIED_DIR, list_service_files
+from deployments.service.layout import (
+    ACCOUNT_NAME,
+    CLUSTERS_DIR,
+    CONFIG_DIR,
+    SECRETS_FILE,
+    SERVICE_HOME,
+    UNVERIFIED_DIR,
+    WORKER_FILE,
+    list_service_files,
+)
 from deployments.service.runs import (
     check_no_cluster_is_being_changed,
     has_receivers,
@@ -59,6 +69,7 @@ def plan_installation(operator: Account, files: Sequence[Path]) -> ServicePlan:
     Raises:
         EtcdFlowsError: The service could not run a cluster, or can't be stopped now.
     """
+    _check_settings_are_roots()
     program, unit, key = programs.inspect_program(), choose_unit(), read_service_key()
     environ, variables = read_service_environment(), dict[str, str]()
     clusters, named_paths = _read_service_clusters(environ)
@@ -100,6 +111,16 @@ def plan_installation(operator: Account, files: Sequence[Path]) -> ServicePlan:
         steps[0] = steps[0]._replace(apply=partial(_mark_unverified, names, steps[0]))
     unverified = [name for name in names if steps or (UNVERIFIED_DIR / name).exists()]
     return ServicePlan([*steps, *(_plan_verification(name, clusters[name], unit) for name in unverified)], notes)
+
+
+def _check_settings_are_roots() -> None:
+    """Root acts on what these files say, and writes next to them. An installation by hand may have given them away."""
+    paths = filter(Path.exists, (CONFIG_DIR, CLUSTERS_DIR, SECRETS_FILE, WORKER_FILE, *list_service_files()))
+    if names := shlex.join(str(path) for path in paths if path.stat().st_uid or path.stat().st_mode & 0o022):
+        raise Refused(
+            f"users other than root can change the service's settings: {names}",
+            remedy=f"review them, and run: sudo chown root {names} && sudo chmod go-w {names}",
+        )
 
 
 def _read_service_clusters(environ: Mapping[str, str]) -> tuple[dict[str, Cluster], dict[str, set[Path]]]:

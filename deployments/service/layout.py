@@ -42,6 +42,21 @@ def is_hidden_from_unit(path: Path) -> bool:
     return any(place.is_relative_to(name) for place in (path, Path(os.path.realpath(path))) for name in _HIDDEN_DIRS)
 
 
+def find_foreign_link(path: Path, uid: int) -> Path | None:
+    """Return a symbolic link on the way to an absolute path that belongs neither to this user nor to root."""
+    pending, seen = [path], set[Path]()
+    while pending:
+        current = pending.pop()
+        for part in filter(os.path.islink, (*reversed(current.parents), current)):
+            link = Path(os.path.realpath(part.parent), part.name)
+            if link.lstat().st_uid not in (0, uid):
+                return link
+            if link not in seen:
+                seen.add(link)
+                pending.append(link.parent / link.readlink())
+    return None
+
+
 def is_service_file(file: Path) -> bool:
     """Whether a path is one of the service's cluster files, or a link to one."""
     return CLUSTERS_DIR in (file.absolute().parent, Path(os.path.realpath(file)).parent)

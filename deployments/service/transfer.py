@@ -96,9 +96,14 @@ def copy_missing_files(source: Place, target: Place) -> None:
 
 
 def remove_copied_files(source: Place, target: Place) -> None:
-    """Remove the source's files that the target has with the same content, and the directories that are empty then."""
+    """Remove the source's files that the target has with the same content, and the directories that are empty then.
+
+    A file that both paths lead to, as through a link, is no copy, and stays.
+    """
     for name in source.list_files().keys() & target.list_files().keys():
-        if source.hash_file(name) == target.hash_file(name):
+        with source.open(name) as original, target.open(name) as copy:
+            is_same_file = os.path.sameopenfile(original.fileno(), copy.fileno())
+        if not is_same_file and source.hash_file(name) == target.hash_file(name):
             with source.account.acting():
                 (source.path / name).unlink()
     with source.account.acting():

@@ -111,7 +111,7 @@ def assert_roles_are_enforced(host: LabHost) -> None:
 
 def set_up_worker(worker: OperatorHost, server: OperatorHost, member: LabHost) -> None:
     """Make a machine one of the workers. The first one builds the cluster."""
-    worker.host.exec("mkdir -p /etc/etcd-flows")
+    worker.host.exec("install -d /etc/etcd-flows")
     worker.write_cluster_file(member, "* * * * *")
     worker.host.exec("cat >>/etc/hosts", stdin=f"{server.host.address} {NAME}\n")
     worker.host.write("/etc/etcd-flows/prefect-ca.crt", server.host.read("/root/ca.crt"))

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import os
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 
 from deployments.service.file_values import ClusterText
-from deployments.service.layout import is_hidden_from_unit
+from deployments.service.layout import find_foreign_link, is_hidden_from_unit
+from deployments.service.system import Account
+from deployments.service.transfer import Place, copy_missing_files, remove_copied_files
 from deployments.service.unit import SERVE_UNIT, WORKER_UNIT, ServiceUnit, extract_own_settings
 from tasks.base.config.values import PathContext
 
@@ -81,3 +85,29 @@ def test_a_takeover_keeps_only_what_the_operator_has_added_to_the_unit(directory
         "ExecStart=/opt/etcd-flows-service/current/bin/etcd-flows serve  --port 4300",
         "Nice=5",
     ]
+
+
+@pytest.mark.parametrize("is_link", [False, True])
+def test_a_move_never_removes_the_only_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_link: bool) -> None:
+    monkeypatch.setattr(Account, "acting", lambda _account: nullcontext())  # that needs root
+    source, target = Place(tmp_path / "user"), Place(tmp_path / "service")
+    if is_link:
+        target.path.mkdir()
+        source.path.symlink_to(target.path)
+    else:
+        source.path.mkdir()
+    (source.path / "ca.key").write_text("key")
+    copy_missing_files(source, target)
+    remove_copied_files(source, target)
+    assert (target.path / "ca.key").read_text() == "key"
+    assert source.path.exists() == is_link
+
+
+def test_a_link_of_another_user_is_found_anywhere_on_the_way(tmp_path: Path) -> None:
+    link, loop, owner = tmp_path.resolve() / "link", tmp_path / "loop", os.geteuid() or 1000
+    link.symlink_to(".")
+    os.lchown(link, owner, -1)
+    loop.symlink_to("loop")
+    assert find_foreign_link(link / "a/b", owner + 1) == link
+    assert find_foreign_link(tmp_path / "a/b", owner + 1) is None
+    assert find_foreign_link(link / "loop/b", owner) is None
