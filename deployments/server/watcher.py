@@ -33,7 +33,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.config.current_cluster import use_cluster
 from tasks.base.config.load import find_cluster_file
 from tasks.base.polling import NO_TIMEOUT, poll_for
-from tasks.errors import InputError
+from tasks.errors import EtcdFlowsError
 from tasks.health.incidents import is_about_members
 from tasks.machines.etcd.connect import find_reachable_members
 
@@ -56,7 +56,7 @@ class WatchedState:
 
     Args:
         lost: Names of the members that do not respond, or have no leader.
-        since: Since when these are the same.
+        since: Since when these are the same, or one member has differed from the last check.
         checked: Those that were lost when the last check was started.
         check_count: Number of checks since they have changed.
         checked_at: When the last one was started.
@@ -70,7 +70,10 @@ class WatchedState:
 
     def observe(self, lost: frozenset[str], now: float) -> WatchedState:
         """Return the state after a probe."""
-        return self if lost == self.lost else replace(self, lost=lost, since=now, check_count=0)
+        if lost == self.lost:
+            return self
+        lasts = (lost ^ self.checked) & (self.lost ^ self.checked)  # a member that comes and goes must not hide another
+        return replace(self, lost=lost, since=self.since if lasts else now, check_count=0)
 
     def is_check_due(self, now: float, *, has_incident: bool) -> bool:
         """Whether the members have changed since the last check, or whether the incidents say otherwise."""
@@ -128,9 +131,11 @@ class Watcher:
             if deployment.cluster_name not in self._probes:
                 self._probes[deployment.cluster_name] = self._threads.submit(find_lost_members, cluster)
         wait(self._probes.values(), PROBE_SECONDS / 3)  # a cluster that does not respond must not delay the others
+        sizes = {deployment.cluster_name: len(cluster.members) for deployment, cluster in watched}
         for file in [file for file, probe in self._probes.items() if probe.done()]:
             lost = self._probes.pop(file).result()
-            if file in self._states or not lost:  # a file that is added later may be for a cluster yet to be built
+            # A file that is added later may be for a cluster yet to be built.
+            if file in self._states or len(lost) < sizes.get(file, 0):
                 self._states[file] = self._states.get(file, WatchedState()).observe(lost, time.monotonic())
         self._forget_ended_checks()
         with_incidents = {
@@ -146,7 +151,7 @@ class Watcher:
         for deployment in deployments:
             is_on = not deployment.fields["paused"] and any(item["active"] for item in deployment.schedules.values())
             if is_on and deployment.placement.pool == self.pool:
-                with suppress(InputError, OSError):  # the hourly check reports that
+                with suppress(EtcdFlowsError, OSError):  # the hourly check reports that
                     file = find_cluster_file(deployment.cluster_name, os.environ)
                     yield deployment, _load_cluster(file, file.stat().st_mtime_ns)
 
@@ -159,6 +164,8 @@ class Watcher:
 
     def _start_check_if_due(self, deployment: RegisteredDeployment, cluster: Cluster, *, has_incident: bool) -> None:
         file, now = deployment.cluster_name, time.monotonic()
+        if cluster.repair == "automatic" and len(self._states[file].lost) == 1:
+            has_incident = False  # keep checking: a silent host may come back without its data, and still be lost
         state = self._states[file].settle(has_incident=has_incident)
         may_start = file not in self._checks and len(self._checks) < MAX_ACTIVE_CHECKS
         is_due = may_start and state.is_check_due(now, has_incident=has_incident)

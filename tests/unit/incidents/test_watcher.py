@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import pytest
 
 from deployments.server.watcher import PROBE_SECONDS, WatchedState
 
 
-def list_check_rounds(members: str, incidents: str) -> list[int]:
+def list_check_rounds(members: Sequence[str], incidents: str) -> list[int]:
     """Return the rounds with a check. Each round has a character: the lost member or ``.``; ``!`` for an incident."""
     state, rounds = WatchedState(), []
     for number, (member, incident) in enumerate(zip(members, incidents, strict=True)):
@@ -34,3 +36,7 @@ def test_a_check_starts_when_a_change_has_lasted_and_until_the_incidents_agree(
     members: str, incidents: str, rounds: list[int]
 ) -> None:
     assert list_check_rounds(members, incidents) == rounds
+
+
+def test_a_member_that_comes_and_goes_does_not_hide_one_that_stays_lost() -> None:
+    assert list_check_rounds([".", "a", "ab", "a", "ab", "a"], "....!!") == [3]
