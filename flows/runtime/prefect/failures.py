@@ -39,7 +39,10 @@ def publish_run_success(run: FlowRun) -> None:
     if run.parameters.get("plan_only"):
         return
     flow_name = str(flow_run.flow_name)
-    publish_passed(str(run.parameters["cluster"]), ("run.failed", flow_name), ("cluster.unhealthy", _FILE_CHECK))
+    passed = [("run.failed", flow_name), ("cluster.unhealthy", _FILE_CHECK)]
+    if flow_name == CheckCluster.flow.name:  # its verdict has the cluster's name, which may not be that of the file
+        passed.append(("cluster.unhealthy", "run"))
+    publish_passed(str(run.parameters["cluster"]), *passed)
     if flow_name != ContinuousBackup.flow.name:  # that does it at its start
         with suppress(httpx.HTTPError, PrefectException), get_client(sync_client=True) as client:
             publish_end_of_crashes(client, run, flow_name)
