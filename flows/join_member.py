@@ -17,7 +17,7 @@ from flows.declarations.clusters import AddMember, ReplaceMember
 from flows.reports.members import JoinReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.approval import check_confirmation, name_requesters
-from flows.runtime.repair import authorize_replacement
+from flows.runtime.repair import authorize_replacement, record_if_replaced
 from tasks.base.config.cluster import Cluster
 from tasks.base.findings import Finding
 from tasks.base.output.progress import emit
@@ -97,6 +97,7 @@ def join_member(cluster: Cluster, options: AddMember | ReplaceMember) -> JoinRep
     requesters = name_requesters(options.requested_by, approval) or "an unnamed user"
     emit("detail", f"requested by {requesters}: {options.reason or 'no reason given'}")
     outcome = apply_plan(reachable, plan, lock, replan, exact=True, approval=approval)
+    record_if_replaced(cluster, options)
     members = update_targets_and_read_members(state.cluster, reachable)
     return JoinReport.from_outcome(plan, join, outcome, members, seconds=time.monotonic() - started)
 

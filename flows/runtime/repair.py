@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 
-from flows.declarations.clusters import ReplaceMember
+from flows.declarations.clusters import AddMember, ReplaceMember
 from flows.runtime.approval import confirm_or_ask_for_approval
 from flows.runtime.approval_model import ApprovalRequest, RunNotNeeded
 from flows.runtime.inspection import inspect_health, judge_cluster
@@ -14,6 +14,7 @@ from tasks.base.run import current_run
 from tasks.data.cluster.faults import find_drift
 from tasks.errors import Refused
 from tasks.health.repair import OBSTACLE_TEXTS, Obstacle, RepairSituation, find_repair_obstacle
+from tasks.health.replacements import read_replacements, record_replacement
 from tasks.health.verdict import Verdict
 
 
@@ -26,10 +27,11 @@ def prepare_repair(verdict: Verdict) -> str:
     advice, cluster = verdict.advice, verdict.observation.cluster
     if not current_run().deployed or not cluster.hosts:
         return ""
-    from flows.runtime.prefect.repairs import API_ERRORS, end_waiting_repairs, start_repair
+    from flows.runtime.prefect.repairs import API_ERRORS, end_waiting_repairs, resolve_failed_repair, start_repair
 
     try:
         if advice.is_healthy:
+            resolve_failed_repair()
             end_waiting_repairs()
         if advice.flow != "replace-member":
             return ""
@@ -54,6 +56,12 @@ def authorize_replacement(cluster: Cluster, options: ReplaceMember) -> ApprovalR
     if is_repair:
         _check_repair_is_due(cluster, options.member)
     return approval
+
+
+def record_if_replaced(cluster: Cluster, options: AddMember | ReplaceMember) -> None:
+    """After a member has joined: if it was replaced, keep the service from replacing another one for a day."""
+    if isinstance(options, ReplaceMember):
+        record_replacement(cluster, options.member)
 
 
 def _is_started_by_service() -> bool:
@@ -101,7 +109,7 @@ def _find_obstacle(verdict: Verdict) -> Obstacle | None:
         ),
         has_pending_changes=is_upgrade_pending or bool(find_drift(cluster, facts, facts, now)),
         is_paused=is_paused,
-        replacements=replacements,
+        replacements=[*replacements, *read_replacements(cluster)],
         now=now,
     )
     return find_repair_obstacle(situation)

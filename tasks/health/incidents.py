@@ -94,7 +94,6 @@ def _list_passed_member_checks(verdict: Verdict) -> Iterator[tuple[str, ...]]:
     advice = verdict.advice
     if advice.is_healthy:
         yield from ((_EVENT, check) for check in (QUORUM_INCIDENT.check, _LOST_MEMBER, _MEMBERS))
-        yield ("run.failed", "replace-member")  # a person has finished a repair that had failed
     elif not _is_down(verdict) and advice.diagnosis not in _EXPECTED_DIAGNOSES:
         yield QUORUM_INCIDENT
         yield from ((_EVENT, _LOST_MEMBER, name) for name in verdict.observation.views if name not in advice.members)

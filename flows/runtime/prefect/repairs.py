@@ -20,6 +20,7 @@ from flows.runtime.prefect.pauses import read_pause_end
 from flows.runtime.prefect.recorders import SERVICE_TAG
 from flows.runtime.prefect.schedules import SKIPPED_STATE
 from flows.runtime.prefect.suspend import NOT_APPROVED_PREFIX
+from tasks.base.output.events import publish_passed
 from tasks.health.repair import REPAIR_INTERVAL, Replacement
 
 #: Seconds for which a repair waits for approval.
@@ -79,6 +80,11 @@ def end_waiting_repairs() -> None:
                 client.set_flow_run_state(run.id, state, force=True)
 
 
+def resolve_failed_repair() -> None:
+    """End the incident about a failed repair, which has the name of the cluster's file: a person has finished it."""
+    publish_passed(str(flow_run.parameters["cluster"]), ("run.failed", ReplaceMember.flow.name))
+
+
 def _list_replacement_runs(client: SyncPrefectClient) -> list[FlowRun]:
     # One that was started that early may have waited for approval, and ended recently.
     since = datetime.now(UTC) - 3 * REPAIR_INTERVAL
@@ -89,4 +95,6 @@ def _list_replacement_runs(client: SyncPrefectClient) -> list[FlowRun]:
         flow_filter=flows, flow_run_filter=FlowRunFilter.model_validate(conditions), offset=len(runs)
     ):
         runs += page
-    return [run for run in runs if run.deployment_id and run.parameters["cluster"] == flow_run.parameters["cluster"]]
+    own_runs = (run for run in runs if run.parameters.get("cluster") == flow_run.parameters["cluster"])
+    # A request can switch off the validation of its parameters.
+    return [run for run in own_runs if run.deployment_id and "member" in run.parameters]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import Any, cast, get_args
 
 import pytest
@@ -15,6 +16,7 @@ from tasks.data.copies.missing_data import MissingData
 from tasks.health.advice.diagnoses import diagnose
 from tasks.health.advice.evidence import DataDifference, Evidence, Membership
 from tasks.health.repair import OBSTACLE_TEXTS, Obstacle, RepairSituation, Replacement, find_repair_obstacle
+from tasks.health.replacements import read_replacements, record_replacement
 from tests.support.members.member_facts import CLUSTER, Condition, make_cluster_state
 from tests.support.restore.restores import make_cluster
 
@@ -89,3 +91,10 @@ def test_only_a_member_whose_data_was_seen_lost_is_repaired(
 
 def test_each_obstacle_has_a_case_and_a_text() -> None:
     assert {obstacle for _, obstacle in CASES.values()} - {None} == set(get_args(Obstacle)) == OBSTACLE_TEXTS.keys()
+
+
+@pytest.mark.parametrize(("member", "obstacle"), [("etcd-01", "second-member"), ("etcd-03", None)])
+def test_a_replacement_from_the_command_line_counts(tmp_path: Path, member: str, obstacle: Obstacle | None) -> None:
+    cluster = replace(CLUSTER, pki=CLUSTER.pki.replace(state_dir=tmp_path))
+    record_replacement(cluster, member)
+    assert find_repair_obstacle(replace(after(*read_replacements(cluster)), now=datetime.now(UTC))) == obstacle
