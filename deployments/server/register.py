@@ -51,7 +51,7 @@ _Item = TypeVar("_Item")
 
 _SCHEDULE_NOTE = (
     "The schedules come from the cluster file. If you edit one here, that lasts until it is changed in the file, or "
-    "until `etcd-flows deploy CLUSTER`. Alerts about missed backups always go by the file."
+    "until the command `deploy` is given this cluster. Alerts about missed backups always go by the file."
 )
 
 

@@ -36,6 +36,12 @@ ExecStart={INSTALLED_COMMAND} serve
 TimeoutStopSec=120
 """
 
+_STOP_RUNS = """\
+# A worker that stops kills its runs. So they get the stop signal first, and 30 seconds to end and to report that.
+ExecStop=-/usr/bin/timeout 31 /bin/sh -c 'for run in $$(cat /proc/${MAINPID}/task/*/children); do \
+(kill $$run; tail --pid=$$run -f /dev/null; sleep 1) & done; wait'
+"""
+
 _WORKER_SETTINGS = f"""\
 # PREFECT_API_URL and PREFECT_API_AUTH_STRING; owned by root, mode 0600.
 EnvironmentFile={WORKER_FILE}
@@ -45,10 +51,7 @@ Environment=PREFECT_CLIENT_MAX_RETRIES=7
 Environment=PYTHONTZPATH=
 # Python would also send requests for a server on loopback to a web proxy.
 ExecStart=/usr/bin/env no_proxy=127.0.0.1,localhost,${{no_proxy}},${{NO_PROXY}} {_WORKER_COMMAND}
-# A worker that stops kills its runs. So they get the stop signal first, and 30 seconds to end and to report that.
-ExecStop=-/usr/bin/timeout 31 /bin/sh -c 'for run in $$(cat /proc/${{MAINPID}}/task/*/children); do \
-(kill $$run; tail --pid=$$run -f /dev/null; sleep 1) & done; wait'
-TimeoutStopSec=60
+{_STOP_RUNS}TimeoutStopSec=60
 """
 
 _TEMPLATE = f"""\

@@ -51,7 +51,7 @@ OBSTACLE_TEXTS: dict[Obstacle, str] = {
 }
 
 
-class Replacement(NamedTuple):
+class PastReplacement(NamedTuple):
     """An earlier run of replace-member, whoever has started it.
 
     Args:
@@ -77,7 +77,7 @@ class RepairSituation:
     are_hashes_equal: bool
     has_pending_changes: bool
     is_paused: bool
-    replacements: Sequence[Replacement]
+    replacements: Sequence[PastReplacement]
     now: datetime
 
 

@@ -313,7 +313,7 @@ def test_the_schema_is_json() -> None:
 
 def test_losing_the_api_while_following_a_run_reports_that_it_may_still_be_running() -> None:
     """Otherwise a second restore would be started."""
-    deployment = {"id": uuid4(), "name": "prod-a-disaster-restore"}
+    deployment = {"id": uuid4(), "name": "prod-a-disaster-restore", "parameter_openapi_schema": {}}
     run = {"id": uuid4(), "flow_id": uuid4(), "parameters": {"cluster": "prod-a"}}
     responses: dict[str, tuple[int, object]] = {
         "POST /flows/filter": (200, [{"id": uuid4(), "name": "disaster-restore"}]),

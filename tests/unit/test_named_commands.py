@@ -117,6 +117,8 @@ def unknown_options(text: str) -> set[str]:
 @pytest.mark.parametrize("page", PAGES, ids=lambda path: str(path.relative_to(ROOT)))
 def test_pages_name_only_commands_and_options_that_exist(page: Path) -> None:
     text = page.read_text()
+    if page.name == "CHANGELOG.md":  # it says what to write instead
+        text = text.replace("`--waive`", "").replace("`restore-keys --snapshot`", "")
     assert list(find_unknown_names(text)) == []
     assert unknown_options(" ".join(re.findall(r"`(--[a-z-]+)", text))) == set()
 

@@ -9,6 +9,7 @@ from prefect.settings import Settings
 
 from deployments.cli.commands import serve
 from deployments.server.process import LOW_LOAD_SETTINGS, SERVER_SETTINGS
+from deployments.service.unit import UNITS, ServiceUnit
 
 SETTINGS = SERVER_SETTINGS | LOW_LOAD_SETTINGS
 UNIT = Path(__file__).parents[2] / "docs/units/prefect-server.service"
@@ -33,10 +34,10 @@ def test_logs_do_not_fill_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     assert log.read_bytes() == b"67890"
 
 
-@pytest.mark.parametrize("unit", ["serve", "worker"])
-def test_a_run_without_memory_does_not_stop_the_others(unit: str) -> None:
+@pytest.mark.parametrize("unit", UNITS, ids=lambda unit: unit.name)
+def test_a_run_without_memory_does_not_stop_the_others(unit: ServiceUnit) -> None:
     """Systemd's default is to stop the whole service, with restores of other clusters."""
-    assert "OOMPolicy=continue" in UNIT.with_name(f"etcd-flows-{unit}.service").read_text().splitlines()
+    assert "OOMPolicy=continue" in unit.text.splitlines()
 
 
 def test_prefect_recognizes_all_server_settings(monkeypatch: pytest.MonkeyPatch) -> None:

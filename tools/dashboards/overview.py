@@ -16,6 +16,7 @@ from tools.dashboards.panels import (
     Panel,
     Query,
     all_members,
+    flow_metric,
     gauge_panel,
     rate,
     stat_panel,
@@ -25,6 +26,7 @@ from tools.dashboards.panels import (
 )
 
 _UNARY = 'grpc_type="unary"'
+_APPLICATION_EXPIRY = flow_metric("application_certificate_not_after_timestamp_seconds")
 _FIRING = f'ALERTS{{cluster="{CLUSTER}", alertstate="firing", severity!="none"}}'
 
 
@@ -113,6 +115,13 @@ def _current_state() -> Sequence[Panel]:
             Column("", f"max by (alertname, severity, member, store) ({_FIRING})"),
             labels={"severity": "severity", "member": "member", "store": "store"},
             empty="no alert fires",
+        ),
+        table_panel(
+            "Certificates of applications",
+            "When those that client-certificate has issued expire, as of the last check-cluster.",
+            "application",
+            Column("expires in", f"min by (application) ({_APPLICATION_EXPIRY}) - time()", "s"),
+            empty="none is recorded",
         ),
     )
 

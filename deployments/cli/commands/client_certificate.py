@@ -74,7 +74,9 @@ class ClientCertificateReport(Report):
         if self.application == "patroni":
             return "" if client and client.password else f"Add {self.user} to `clients`, with a password."
         if client is None:
-            return f"It gives no access until you add {self.user} to `clients`, and run bootstrap-cluster."
+            return (
+                f"It gives no access until you add {self.user} to `clients`, and `bootstrap-cluster` has applied that."
+            )
         return f"{full_access}." if client.admin else ""
 
     def _render_settings(self) -> Iterator[Block]:

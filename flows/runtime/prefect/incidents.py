@@ -14,13 +14,13 @@ from prefect.exceptions import ObjectNotFound
 from pydantic import ValidationError
 
 from tasks.base.output.events import EVENT_NAME_PREFIX, EventName, build_message_payload, describe_resource
-from tasks.base.output.incidents import CheckResults, Incident, IncidentKey, Severity, plan_incident_changes
+from tasks.base.output.incidents import CheckResults, IncidentKey, OpenIncident, Severity, plan_incident_changes
 
 _INCIDENT_TAG = "etcd-flows-incident"
 _PAGE_SIZE = 200
 
 
-def read_incidents(client: SyncPrefectClient, cluster_name: str = "") -> Iterator[Incident]:
+def read_incidents(client: SyncPrefectClient, cluster_name: str = "") -> Iterator[OpenIncident]:
     """Yield the open incidents of a cluster, or of all."""
     tags = [_INCIDENT_TAG, cluster_name] if cluster_name else [_INCIDENT_TAG]
     for offset in count(step=_PAGE_SIZE):
@@ -28,7 +28,7 @@ def read_incidents(client: SyncPrefectClient, cluster_name: str = "") -> Iterato
         variables = client.request("POST", "/variables/filter", json=request).json()
         for variable in variables:
             with suppress(ValidationError):  # edited in the UI; it is replaced if the fault lasts
-                yield Incident.model_validate(variable["value"])
+                yield OpenIncident.model_validate(variable["value"])
         if len(variables) < _PAGE_SIZE:
             return
 
@@ -69,7 +69,7 @@ def _format_variable_name(cluster_name: str, key: IncidentKey) -> str:
     return f"etcd_flows_incident_{digest}"
 
 
-def _write_variable(client: SyncPrefectClient, name: str, incident: Incident) -> None:
+def _write_variable(client: SyncPrefectClient, name: str, incident: OpenIncident) -> None:
     fields = {"name": name, "value": incident.model_dump(mode="json"), "tags": [_INCIDENT_TAG, incident.cluster]}
     if client.read_variable_by_name(name):
         client.request("PATCH", "/variables/name/{name}", path_params={"name": name}, json=fields)

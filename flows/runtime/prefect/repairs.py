@@ -21,7 +21,7 @@ from flows.runtime.prefect.recorders import SERVICE_TAG
 from flows.runtime.prefect.schedules import SKIPPED_STATE
 from flows.runtime.prefect.suspend import NOT_APPROVED_PREFIX
 from tasks.base.output.events import publish_passed
-from tasks.health.repair import REPAIR_INTERVAL, Replacement
+from tasks.health.repair import REPAIR_INTERVAL, PastReplacement
 
 #: Seconds for which a repair waits for approval.
 APPROVAL_SECONDS = 24 * 3600.0
@@ -34,12 +34,12 @@ def is_started_by_service() -> bool:
     return SERVICE_TAG in flow_run.tags
 
 
-def read_repair_history(cluster_name: str) -> tuple[bool, list[Replacement]]:
+def read_repair_history(cluster_name: str) -> tuple[bool, list[PastReplacement]]:
     """Return whether the current run's cluster is paused, and its other recent replacements."""
     with get_client(sync_client=True) as client:
         is_paused, runs = read_pause_end(client, cluster_name) is not None, _list_replacement_runs(client)
     return is_paused, [
-        Replacement(run.parameters["member"], state.timestamp if state.is_final() else None, state.is_completed())
+        PastReplacement(run.parameters["member"], state.timestamp if state.is_final() else None, state.is_completed())
         for run in runs
         if (state := run.state) and _has_wanted_to_replace(run)
     ]

@@ -81,7 +81,7 @@ class CheckResults:
     observed: datetime = field(default_factory=lambda: datetime.now(UTC))
 
 
-class Incident(BaseModel, frozen=True):
+class OpenIncident(BaseModel, frozen=True):
     """An open incident, as it is stored.
 
     Attributes:
@@ -100,12 +100,12 @@ class Incident(BaseModel, frozen=True):
 class IncidentChange(NamedTuple):
     """A message to send, and the incident afterwards."""
 
-    incident: Incident
+    incident: OpenIncident
     text: str
     is_end: bool = False
 
 
-def plan_incident_changes(incidents: Iterable[Incident], results: CheckResults) -> Iterator[IncidentChange]:
+def plan_incident_changes(incidents: Iterable[OpenIncident], results: CheckResults) -> Iterator[IncidentChange]:
     """Yield what the results change about the open incidents of their cluster; faults come before ends."""
     open_incidents, now = {incident.key: incident for incident in incidents}, results.observed
     faults = {fault.key: fault for fault in results.faults}
@@ -118,7 +118,7 @@ def plan_incident_changes(incidents: Iterable[Incident], results: CheckResults) 
         if earlier is None and any(_starts_with(other, fault.symptom_of) for other in (*open_incidents, *faults)):
             continue
         if earlier is None:
-            incident = Incident(
+            incident = OpenIncident(
                 cluster=results.cluster,
                 key=key,
                 kind=fault.kind,

@@ -81,6 +81,7 @@ RESTORE_PANELS = "etcd_flows_restore_"
 EMPTY_BY_DESIGN = {
     "etcd-cluster: Alerts",
     "etcd-cluster: Alerts that fire",
+    "etcd-cluster: Certificates of applications",
     "etcd-cluster: Requests that fail",
     "etcd-latency: Failures between members",
 }

@@ -88,6 +88,7 @@ class SimulatedHosts:
         self._made = authority
         self.facts = {host.name: bare_host_facts(cluster, host) for host in cluster.hosts}
         self.runs = 0
+        self.auth_enabled = False
         self.statuses: dict[str, MemberStatus] | None = None
         self.quorum_override: Quorum | None = None
 
@@ -102,7 +103,10 @@ class SimulatedHosts:
         state = build_cluster_state(
             self.cluster,
             self.facts,
-            views={name: ClusterView(status, members, ()) for name, status in statuses.items()},
+            views={
+                name: ClusterView(status, members, (), reports_auth_enabled=self.auth_enabled)
+                for name, status in statuses.items()
+            },
         )
         return replace(state, quorum=self.quorum_override) if self.quorum_override else state
 

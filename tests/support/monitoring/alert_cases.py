@@ -310,8 +310,8 @@ CASES = (
         "EtcdChangesNotStored",
         "warning",
         _series("etcd_flows_changes_stored_timestamp_seconds", "0x400", _STORES[1]),
-        firing_at=16,
-        not_firing_at=15,
+        firing_at=11,
+        not_firing_at=10,
     ),
     AlertCase(
         "EtcdChangesNeverStored",

@@ -14,6 +14,7 @@ from tasks.base.config.cluster_file import ClusterFile
 from tasks.base.config.encryption import AGE_RECIPIENT_PLACEHOLDER
 from tasks.base.config.etcd import EtcdSettings
 from tasks.base.config.hosts import ClientCertificate, ClientLogin
+from tasks.base.config.monitoring import MonitoringSettings
 from tasks.base.config.snapshots import SIGNING_KEY_PLACEHOLDER
 from tasks.base.config.validation_errors import config_sections_by_path
 from tests.support.config.cluster_files import EXAMPLES, MINIMAL, parse_cluster_text
@@ -85,7 +86,10 @@ def test_the_full_example_has_every_key() -> None:
     instead_of_hosts = {(ClusterFile, "endpoints"), (ClusterFile, "client_certificate"), (ClusterFile, "client_login")}
     login = {(section, name) for section in (ClientCertificate, ClientLogin) for name in section.model_fields}
     for_existing_etcd = {(EtcdSettings, key) for key in ("existing", "client_scheme", "peer_scheme")}
-    assert missing_keys == {*for_existing_etcd, *instead_of_hosts, *login}, "each file has one or the other"
+    instead_of_top_level = {(MonitoringSettings, "receivers")}
+    assert missing_keys == {*for_existing_etcd, *instead_of_hosts, *login, *instead_of_top_level}, (
+        "each file has one or the other"
+    )
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ import pytest
 
 from tasks.base.findings import Finding
 from tasks.base.output.events import QUORUM_INCIDENT, describe_cause, make_fault
-from tasks.base.output.incidents import CheckResults, Fault, Incident, IncidentKey, plan_incident_changes
+from tasks.base.output.incidents import CheckResults, Fault, IncidentKey, OpenIncident, plan_incident_changes
 from tasks.errors import SnapshotError, StoreError
 from tasks.health.advice.evidence import Evidence, NewestBackup
 from tasks.health.incidents import build_check_results
@@ -23,7 +23,7 @@ START = datetime(2027, 1, 5, tzinfo=UTC)
 
 def play(steps: Sequence[CheckResults], hours: float = 1) -> list[str]:
     """Return the messages after each step: ``+`` for a fault and ``-`` for an end, with its check and subject."""
-    incidents, messages = dict[IncidentKey, Incident](), []
+    incidents, messages = dict[IncidentKey, OpenIncident](), []
     for number, step in enumerate(steps):
         results = replace(step, observed=START + number * timedelta(hours=hours))
         changes = list(plan_incident_changes(incidents.values(), results))

@@ -15,7 +15,7 @@ from tasks.base.next_steps import run_step
 from tasks.data.copies.missing_data import MissingData
 from tasks.health.advice.diagnoses import diagnose
 from tasks.health.advice.evidence import DataDifference, Evidence, Membership
-from tasks.health.repair import OBSTACLE_TEXTS, Obstacle, RepairSituation, Replacement, find_repair_obstacle
+from tasks.health.repair import OBSTACLE_TEXTS, Obstacle, PastReplacement, RepairSituation, find_repair_obstacle
 from tasks.health.replacements import read_replacements, record_replacement
 from tests.support.members.member_facts import CLUSTER, Condition, make_cluster_state
 from tests.support.restore.restores import make_cluster
@@ -37,7 +37,7 @@ def despite_advice(**changes: Any) -> RepairSituation:
     return replace(EMPTIED, evidence=replace(EMPTIED.evidence, **changes))
 
 
-def after(*replacements: Replacement) -> RepairSituation:
+def after(*replacements: PastReplacement) -> RepairSituation:
     return replace(EMPTIED, replacements=replacements)
 
 
@@ -48,9 +48,9 @@ CASES: dict[str, tuple[RepairSituation, Obstacle | None]] = {
     "damaged": (observe("runs, runs, damaged"), None),
     "deleted while it runs": (observe("runs, runs, deleted"), None),
     "one of five": (observe("runs, emptied, runs, runs, runs", cluster=make_cluster(5)), None),
-    "the same member again": (after(Replacement("etcd-03", NOW - HOUR, True)), None),
-    "another member two days ago": (after(Replacement("etcd-01", NOW - 48 * HOUR, True)), None),
-    "rejected two days ago": (after(Replacement("etcd-03", NOW - 48 * HOUR, False)), None),
+    "the same member again": (after(PastReplacement("etcd-03", NOW - HOUR, True)), None),
+    "another member two days ago": (after(PastReplacement("etcd-01", NOW - 48 * HOUR, True)), None),
+    "rejected two days ago": (after(PastReplacement("etcd-03", NOW - 48 * HOUR, False)), None),
     "healthy": (observe("runs, runs, runs"), "healthy"),
     "another tool's": (despite_advice(state=replace(EMPTIED.evidence.state, cluster=OF_ANOTHER_TOOL)), "another-tool"),
     "paused": (replace(EMPTIED, is_paused=True), "paused"),
@@ -76,9 +76,9 @@ CASES: dict[str, tuple[RepairSituation, Obstacle | None]] = {
     "raft differs": (despite_advice(wrong_voters=Membership((), frozenset({"f"}))), "others-unhealthy"),
     "hashes unknown": (replace(EMPTIED, are_hashes_equal=False), "not-compared"),
     "the file has changed": (replace(EMPTIED, has_pending_changes=True), "pending-changes"),
-    "another member today": (after(Replacement("etcd-01", NOW - 23 * HOUR, True)), "second-member"),
-    "waits for approval": (after(Replacement("etcd-03", None, False)), "already-started"),
-    "rejected or failed": (after(Replacement("etcd-03", NOW - HOUR, False)), "already-started"),
+    "another member today": (after(PastReplacement("etcd-01", NOW - 23 * HOUR, True)), "second-member"),
+    "waits for approval": (after(PastReplacement("etcd-03", None, False)), "already-started"),
+    "rejected or failed": (after(PastReplacement("etcd-03", NOW - HOUR, False)), "already-started"),
 }
 
 

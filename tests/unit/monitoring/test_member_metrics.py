@@ -27,7 +27,7 @@ def make_hosts(tmp_path: Path, scheme: Literal["http", "https"] = "http") -> Sim
         replace(host, metrics_address=host.address.replace("10.0.", "10.9."), metrics_scheme=scheme)
         for host in cluster.hosts
     )
-    hosts.cluster = replace(cluster, hosts=members)
+    hosts.cluster, hosts.auth_enabled = replace(cluster, hosts=members), scheme == "https"
     hosts.set_responding("etcd-01", "etcd-02", "etcd-03", leader="etcd-01")
     return hosts
 
