@@ -74,7 +74,8 @@ def test_the_survivors_data_is_stored_if_the_restore_is_killed_after_its_commit(
         lose_data(machine)
     assert product.run("disaster-restore", "--confirm", "prod-a", program=(*KILLED_CLI, point)).code < 0
     product.follow_advice()
-    manifests = [json.loads(path.read_bytes()) for path in product.store_dir.glob("*/manifests/*.json")]
+    texts = [path.read_text() for path in product.store_dir.glob("*/manifests/*.json")]
+    manifests = [json.JSONDecoder().raw_decode(text)[0] for text in texts]  # a signature follows
     assert ("safety", revision) in [(manifest["kind"], manifest["revision_max"]) for manifest in manifests]
     assert_one_cluster(scenario.hosts, AFTER)
 
