@@ -157,7 +157,7 @@ APPROVAL_AUTOMATIONS = (
             _build_state_change(
                 StateType.CANCELLED,
                 "Rejected",
-                "the plan was rejected: it was not applied, and nothing was changed",
+                "the plan was rejected: it was not applied, and has changed nothing",
                 force=True,
             ),
         ),

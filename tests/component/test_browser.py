@@ -101,12 +101,12 @@ def test_mistakes_in_forms_call_nobody_and_their_advice_can_be_pasted(ui: Prefec
 
 def test_a_rejected_restore_says_that_nothing_was_changed(ui: PrefectUi, site: DemoSite) -> None:
     assert start_run(ui, site, RESTORE, {"Snapshot": "latest"}) == "AwaitingApproval"
-    ui.see_in_log("Nothing was changed, and without approval nothing will be", "Cancel to reject it")
+    ui.see_in_log("This plan has changed nothing, and without approval it won't", "Cancel to reject it")
     ui.select_in_menu("Cancel")
     ui.page.get_by_role("button", name="Cancel Flow Run").click()
     assert wait_for_state(ui, site, "AwaitingApproval", "Cancelled") == "Rejected"
     ui.open_tab("Details")
-    ui.see("it was not applied, and nothing was changed")
+    ui.see("it was not applied, and has changed nothing")
 
 
 def test_a_mistyped_name_is_refused_at_once_and_both_people_are_recorded(ui: PrefectUi, site: DemoSite) -> None:
