@@ -105,7 +105,7 @@ def publish_health(verdict: Verdict, repair_note: str = "") -> None:
             format_steps(advice.steps, advice.alternatives),
             *(finding.remedy for _, finding in verdict.list_news(verdict.results)),
         ]
-        next_step: Wording = next(filter(None, remedies), "") or Command("check-cluster", cluster=cluster)
+        next_step = next((remedy for remedy in remedies if remedy), Command("check-cluster", cluster=cluster))
         publish_fault("cluster.unhealthy", cluster.name, why, next_step, results=results, details=payload)
     publish_member_overview(verdict, current_run().started)
     publish_backup_overview(cluster)

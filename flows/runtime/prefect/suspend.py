@@ -201,6 +201,7 @@ def _render_phases(plan: Plan) -> list[Block]:
 def _describe_how_to_approve(deadline: datetime, run_url: str) -> str:
     page = run_url or "the page of this run"
     return (
-        f"Waiting for approval until {deadline:%Y-%m-%d %H:%M} UTC. This plan has changed nothing, and without approval it "
-        f"won't. Select Resume to approve the plan, or Cancel to reject it, in the menu at the top right of {page}"
+        f"Waiting for approval until {deadline:%Y-%m-%d %H:%M} UTC. This plan has changed nothing, and without "
+        "approval it won't. Select Resume to approve the plan, or Cancel to reject it, in the menu at the top right of "
+        f"{page}"
     )

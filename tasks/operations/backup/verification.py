@@ -285,7 +285,7 @@ def publish_verification_event(cluster: Cluster, verification: VerificationRun, 
     reasons = [*damage, *(Message(f"{name}: ", error.message) for name, error in verification.store_errors.items())]
     why = join_messages("; ", reasons) or "this machine has no key for the newest backup"
     remedies = [join_remedies(verification.store_errors.values()), *(item.remedy for item in verification.known_damage)]
-    next_step: Wording = next(filter(None, remedies), "") or Command("check-cluster", cluster=cluster)
+    next_step = next((remedy for remedy in remedies if remedy), Command("check-cluster", cluster=cluster))
     # Damage is known from its first run on, which words it differently.
     causes = [
         *(str(item.text) for item in verification.known_damage),
