@@ -1,6 +1,6 @@
 # make demo       three members on this machine, no root       make demo-ui     the same in Prefect's UI
-# make test       unit tests; real etcd, S3 and Prefect; when root, the README on real hosts
-# make test-slow  the slower tests with real etcd, S3 and Prefect
+# make test       five minutes: unit tests; real etcd, S3 and Prefect; when root, the README on real hosts
+# make test-slow  all other tests that need no hosts
 # make test-hosts all other tests on real hosts; needs root   make coverage    which lines the tests run
 # make test-all   all three, and costly variants of their tests: before a release
 # make lint       style, types, imports, shell scripts        make bench       measurements
@@ -31,7 +31,7 @@ S3_PACKAGES := debian-archive-keyring
 LAB_PACKAGES := systemd-container debootstrap openssh-client iproute2 e2fsprogs ca-certificates
 
 .DEFAULT_GOAL := help
-.PHONY: help venv dev demo demo-ui test test-slow test-hosts test-all coverage dist interruptions promises soak robustness lint bench audit audit-here docs pictures dashboards kubernetes-fields test-tools lab-tools lab-up lab-down lab-status releases s3-server azurite prometheus clean
+.PHONY: help venv dev demo demo-ui test test-slow test-hosts test-all coverage dist interruptions promises soak robustness lint bench audit audit-here docs pictures dashboards kubernetes-fields test-tools lab-tools lab-up lab-down lab-status releases default-release s3-server azurite prometheus clean
 
 help:
 	@sed -n 's/^# \{0,1\}//p' Makefile | sed '/^$$/q'
@@ -98,12 +98,14 @@ lint: $(VENV)/.dev
 # tests that are marked `extended`; each says why, mostly which cheaper test is like it.
 README_TESTS := tests/e2e/test_tutorial.py
 test: SELECTED = -m 'not extended and not slow' $(README_TESTS) tests/component tests/unit
-test-slow: SELECTED = -m 'not extended and slow' $(README_TESTS) tests/component tests/unit
-test-hosts: SELECTED = -m 'not extended' --ignore $(README_TESTS) tests/e2e tests/bench
+test-slow: SELECTED = -m 'not extended and slow' tests/component tests/unit
+test-hosts: SELECTED = -m 'not extended and slow' tests/e2e tests/bench
 test-all: SELECTED = --hypothesis-profile=thorough tests/e2e tests/component tests/bench tests/unit
 # Several files in a row each run a Kubernetes control plane; on two cores, commands time out with more workers.
 test-all: WORKERS = 2
-test test-slow test-hosts test-all: $(VENV)/.dev test-tools lab-tools releases s3-server azurite prometheus
+test: default-release
+test-slow test-hosts test-all: releases azurite prometheus
+test test-slow test-hosts test-all: $(VENV)/.dev test-tools lab-tools s3-server
 	$(PYTEST) $(PARALLEL) --durations=15 $(SELECTED)
 
 # Which lines and branches the tests run, also in the processes that they start; not those that are killed, or that
@@ -173,6 +175,9 @@ lab-tools:
 # Tests whose release can't be had are reported as not run, too.
 releases: $(VENV)/.dev
 	@$(BIN)/python -m tests.lab.releases >/dev/null || true
+
+default-release: $(VENV)/.dev
+	@$(BIN)/python -m tests.lab.releases default >/dev/null || true
 
 # Likewise: a real S3 server, Ceph's, unpacked from Debian packages; nothing of it is installed.
 s3-server: $(VENV)/.dev

@@ -33,6 +33,15 @@ hypothesis.settings.register_profile(
 )
 hypothesis.settings.load_profile("patient")
 
+#: What `make test` runs besides the unit tests: one of each kind of test with real programs, all with the default etcd.
+QUICK_TESTS = (
+    "tests/e2e/test_tutorial.py",
+    "tests/component/restore/test_graph.py",
+    "tests/component/snapshots/test_frozen_stores.py",
+    "tests/component/snapshots/test_store_format.py",
+    "tests/component/snapshots/test_s3_options.py",
+)
+
 _lab_key = pytest.StashKey[Lab]()
 
 
@@ -68,7 +77,10 @@ def pytest_runtest_protocol() -> Generator[None, object, object]:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the tests that need the lab, and skip them if this machine can't run it."""
+    """Mark the slow tests; and those that need the lab, which are skipped if this machine can't run it."""
+    for item in items:
+        if not item.nodeid.startswith(("tests/unit/", *QUICK_TESTS)):
+            item.add_marker("slow")
     lab_tests = [item for item in items if "lab" in getattr(item, "fixturenames", ())]
     reason = lab_unavailable_reason() if lab_tests else None
     for item in lab_tests:
@@ -145,10 +157,11 @@ def etcd_binaries() -> Callable[[str], Path]:
 
 
 @pytest.fixture(scope="session")
-def etcd_release_dir() -> Path:
-    """A mirror directory with all versions that are tested, laid out like the official download tree."""
+def etcd_release_dir(request: pytest.FixtureRequest) -> Path:
+    """A mirror directory, laid out like the official download tree. Only slow tests may need more than the default."""
+    has_slow_tests = any(item.get_closest_marker("slow") for item in request.session.items)
     try:
-        return releases.ensure_mirror()
+        return releases.ensure_mirror(releases.VERSIONS if has_slow_tests else releases.VERSIONS[:1])
     except releases.ReleaseUnavailable as error:
         pytest.skip(f"{NOT_RUN}{error}")
 

@@ -29,7 +29,7 @@ from tasks.base.output.artifacts import publish_blocks
 from tasks.base.output.progress import report_slow_steps
 from tasks.base.output.report import FlowFailed, Report
 from tasks.base.run import Run, current_run
-from tasks.errors import EtcdFlowsError, InputError
+from tasks.errors import InputError
 from tasks.health.advice.failed_runs import REPAIR_FLOWS, record_failure
 from tasks.machines.parallel import start_in_daemon_thread
 from tasks.machines.ssh.pool import close_unused_connections, keep_connections_open
@@ -131,7 +131,7 @@ def _keep_overview_current(cluster: Cluster, *, is_monitor: bool = False) -> Ite
         is_monitor: Whether the flow publishes what it learns itself.
     """
 
-    def update(error: EtcdFlowsError | None) -> None:
+    def update(error: Exception | None) -> None:
         run = current_run()
         if run.has_ui and not run.was_interrupted and (run.changed or not is_monitor):
             from flows.runtime.overview import update_overview  # takes time, and runs without Prefect don't need it
@@ -145,7 +145,7 @@ def _keep_overview_current(cluster: Cluster, *, is_monitor: bool = False) -> Ite
         update(None)
         raise
     except Exception as error:  # after a crash, the page is as doubtful as after any failure
-        update(error if isinstance(error, EtcdFlowsError) else EtcdFlowsError(type(error).__name__))
+        update(error)
         raise
     update(None)
 

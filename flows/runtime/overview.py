@@ -27,7 +27,7 @@ from tasks.health.summary import find_backup_figures
 from tasks.health.verdict import Verdict
 
 
-def update_overview(cluster: Cluster, error: EtcdFlowsError | None) -> None:
+def update_overview(cluster: Cluster, error: Exception | None) -> None:
     """Check again what the current run has changed, or has reason to doubt, and publish it.
 
     Args:
@@ -35,8 +35,9 @@ def update_overview(cluster: Cluster, error: EtcdFlowsError | None) -> None:
     """
     changed = current_run().changed
     # Bad input and another run's lock say nothing about the cluster; a refusal may be about a store.
-    has_problem = error is not None and error.exit_code != InputError.exit_code and not isinstance(error, LockHeld)
-    has_failed = has_problem and error is not None and error.exit_code != Refused.exit_code
+    exit_code = error.exit_code if isinstance(error, EtcdFlowsError) else EtcdFlowsError.exit_code
+    has_problem = error is not None and exit_code != InputError.exit_code and not isinstance(error, LockHeld)
+    has_failed = has_problem and exit_code != Refused.exit_code
     checks_members = "members" in changed or has_failed or _contradicts_page(cluster)
     if changed or has_problem or checks_members:
         _check_again(cluster, checks_members=checks_members)

@@ -16,7 +16,7 @@ from websockets.typing import Subprotocol
 from deployments.server.anonymous_clients import MAX_ANONYMOUS_CONNECTIONS
 from tests.support.prefect.server import IDLE, PrefectServer
 
-pytestmark = [pytest.mark.component, pytest.mark.slow]
+pytestmark = pytest.mark.component
 
 LOGIN = ("admin", "Canary")
 WEBSOCKET_REQUEST = (

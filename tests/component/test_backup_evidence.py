@@ -18,7 +18,7 @@ from tests.support.etcd.loopback import CLI
 from tests.support.existing_clusters.secured_etcd import run_secured_etcd
 from tests.support.ports import free_port
 
-pytestmark = [pytest.mark.component, pytest.mark.slow]
+pytestmark = pytest.mark.component
 
 
 def run_command(directory: Path, url: str, name: str) -> Any:

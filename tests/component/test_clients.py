@@ -20,7 +20,7 @@ from tasks.machines.etcd.rpc import ConditionalWrite
 from tests.lab.system import wait_until
 from tests.support.etcd.loopback import NAMES, LoopbackCluster, run_loopback_cluster
 
-pytestmark = [pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.component, pytest.mark.timeout(600)]
 
 CONFIRM = ("--confirm", "demo")
 CLIENTS = """clients:

@@ -21,7 +21,7 @@ from tests.support.etcd.changed_values import overwrite_in_database
 from tests.support.etcd.loopback import NAMES, LoopbackCluster, run_loopback_cluster
 from tests.support.prefect.restore_deployment import data_dir
 
-pytestmark = [pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.component, pytest.mark.timeout(600)]
 
 _CHECK_SECONDS = 2
 _PERIODIC_CHECK = f"  corruption_checks: false\n  extra: {{ETCD_CORRUPT_CHECK_TIME: {_CHECK_SECONDS}s}}\n"

@@ -21,7 +21,7 @@ from tasks.errors import EtcdFlowsError, InputError, Refused
 from tests.support.prefect.demo_site import CLUSTER, DemoSite, create_demo_cluster
 from tests.support.prefect.recording_run import RecordingRun
 
-pytestmark = [pytest.mark.component, pytest.mark.slow]
+pytestmark = pytest.mark.component
 
 #: Any text is right in these; a wrong confirmation has tests of its own.
 FREE_TEXTS = ("reason", "requested_by", "confirm")

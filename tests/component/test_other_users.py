@@ -30,7 +30,6 @@ from tests.support.snapshots.encryption import KEYS
 
 pytestmark = [
     pytest.mark.component,
-    pytest.mark.slow,
     pytest.mark.skipif(os.geteuid() != 0, reason="starts a process of another user"),
 ]
 

@@ -15,7 +15,7 @@ from flows.declarations import FLOWS_BY_NAME
 from tests.support.ci.wheel import ROOT, build_wheel, copy_checkout, install_from_readme, list_project_files
 from tests.support.cli.docs_runner import DocsRunner, link_installed_program, parse_blocks
 
-pytestmark = [pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.component, pytest.mark.timeout(1200)]
 
 PACKAGES = ("flows/", "tasks/", "deployments/")
 PAGES_WITH_TESTED_BLOCKS = [

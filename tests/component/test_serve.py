@@ -39,7 +39,7 @@ from tests.support.prefect.webhooks import SAVE_BLOCK, Webhook
 from tests.support.processes import process_tree
 from tests.support.snapshots.store_builder import KEY, TRUSTED
 
-pytestmark = [pytest.mark.component, pytest.mark.slow]
+pytestmark = pytest.mark.component
 
 PROGRAM = (sys.executable, "-m", "deployments.cli.main")
 START_SECONDS = 240.0

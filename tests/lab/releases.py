@@ -1,7 +1,7 @@
 """etcd releases for tests, in the official layout, so that the product installs them as usual.
 
 A release is looked for in the cache, then downloaded from the project's release page, then built from the published Go
-modules. Run as a script to fill the cache: ``python -m tests.lab.releases [VERSION...]``.
+modules. Run as a script to fill the cache: ``python -m tests.lab.releases [default | VERSION...]``.
 """
 
 from __future__ import annotations
@@ -227,6 +227,6 @@ def _check_versions(directory: Path, version: str) -> None:
 
 if __name__ == "__main__":
     try:
-        print(ensure_mirror(sys.argv[1:] or VERSIONS))
+        print(ensure_mirror([DEFAULT_ETCD_VERSION if word == "default" else word for word in sys.argv[1:]] or VERSIONS))
     except ReleaseUnavailable as problem:
         sys.exit(f"releases: {problem}")

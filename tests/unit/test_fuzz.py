@@ -37,7 +37,7 @@ from tasks.operations.undo.volumes import parse_volume_claim
 from tests.support.keys.key_spaces import POD, json_object, protobuf_object, protobuf_pod, protobuf_volume
 from tests.support.snapshots.etcd_tools import create_empty_database
 
-pytestmark = pytest.mark.timeout(120)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 
 MAX_MEMORY_BYTES = 32 << 20
 #: What replaces a value: other types, limits of numbers and times, and what is nested deeper than Python's stack.

@@ -24,6 +24,8 @@ from tasks.operations.monitoring.verification import ScrapeTarget
 from tests.support.cli.outputs import assert_matches_schema
 from tests.support.cli.subprocess_runner import VALID_CLUSTER_FILE, run_cli
 
+pytestmark = pytest.mark.slow
+
 PLAN = Plan("replace-member", "prod-a", ())
 PROMISES = (Promise("serves", "kept", "3 of 3 members"),)
 FINDINGS = (Finding("ok", "clock", "right"), Finding("error", "disk", "full", "a", "make room"))

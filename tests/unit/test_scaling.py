@@ -28,6 +28,8 @@ from tasks.operations.restore.contents import REVOKED_TTL_BY_LEASE_OPTION, snaps
 from tests.support.restore.sources import make_cluster, make_restored_data
 from tests.support.snapshots.store_builder import NOW, add_stored_snapshot, make_manifest, read_store_catalog
 
+pytestmark = pytest.mark.slow
+
 CLUSTER_ID = "cdf818194e3a8c32"
 TIMES = 8
 

@@ -17,7 +17,7 @@ from tasks.machines.ssh.shell import Shell
 from tasks.operations.restore.raft_index import compute_first_index, raise_raft_index
 from tests.support.etcd.members import Member, raw_client
 
-pytestmark = [pytest.mark.component, pytest.mark.slow]
+pytestmark = pytest.mark.component
 
 
 def restore(member: Member, file: Path) -> None:

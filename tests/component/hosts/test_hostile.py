@@ -56,7 +56,7 @@ from tests.lab.releases import VERSIONS
 from tests.support.etcd.loopback import NAMES, LoopbackCluster, run_loopback_cluster
 from tests.support.processes import NOBODY
 
-pytestmark = [pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.component, pytest.mark.timeout(900)]
 
 #: The last line that is put before each script.
 PATH_IS_SET = "export PATH\n"

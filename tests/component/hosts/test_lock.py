@@ -22,7 +22,7 @@ from tasks.machines.ssh.shell import Shell, close_all_connections
 from tests.lab.system import wait_until
 from tests.support.ssh.sshd import Sshd, local_host, local_hosts, make_host
 
-pytestmark = [pytest.mark.component, pytest.mark.slow]
+pytestmark = pytest.mark.component
 
 #: Takes the lock and reports that; then runs each line of its input as a command on the first host.
 RUN = """

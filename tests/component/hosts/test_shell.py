@@ -22,7 +22,7 @@ from tasks.machines.ssh.errors import is_transient_host_error
 from tasks.machines.ssh.shell import FileWrite, Shell, close_all_connections, open_shell
 from tests.support.ssh.sshd import Sshd, local_host
 
-pytestmark = [pytest.mark.component, pytest.mark.slow]
+pytestmark = pytest.mark.component
 
 EVERY_BYTE = bytes(range(256)) * 20_000
 

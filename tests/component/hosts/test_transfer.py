@@ -21,7 +21,7 @@ from tests.support.cli.cluster_cli import ROOT
 from tests.support.cli.transfers import record_transfers
 from tests.support.ssh.sshd import Sshd, local_host
 
-pytestmark = [pytest.mark.component, pytest.mark.slow]
+pytestmark = pytest.mark.component
 MIB = 1 << 20
 SIZE = 3 * MIB + 77
 

@@ -14,7 +14,7 @@ from tests.support.kubernetes.incidents import make_crd
 from tests.support.kubernetes.services import SERVICE_SPECS, create_service, iter_rival_specs, list_available_values
 from tests.support.kubernetes.workloads import Manifest, make_manifest
 
-#: In `make test`, tests/unit/keys/test_allocations.py has the rules, and test_real_kubernetes.py has a real Service.
+#: tests/unit/keys/test_allocations.py has the rules, and test_real_kubernetes.py has a real Service.
 pytestmark = [pytest.mark.component, pytest.mark.timeout(600), pytest.mark.extended]
 
 #: The releases of Kubernetes that the API server emulates, by where they reserve cluster IPs.

@@ -25,7 +25,7 @@ from tests.support.kubernetes.incidents import ACCIDENTS, TENANTS, Application, 
 from tests.support.kubernetes.services import create_service, iter_rival_specs, list_available_values
 from tests.support.kubernetes.workloads import WIDGETS, Manifest
 
-#: In `make test`, tests/unit/keys has the rules, and test_real_kubernetes.py has a real API server.
+#: tests/unit/keys has the rules, and test_real_kubernetes.py has a real API server.
 pytestmark = [pytest.mark.component, pytest.mark.timeout(1200), pytest.mark.extended]
 
 SEEDS = range(1, 4)

@@ -26,7 +26,7 @@ from tests.support.kubernetes.services import SERVICE_SPECS, create_service, lis
 from tests.support.kubernetes.workloads import WIDGETS, Manifest, create_random_workload, make_controller, make_manifest
 
 pytestmark = [pytest.mark.component, pytest.mark.timeout(900)]
-#: In `make test`, tests/unit/keys has the rules, and the first test here has a real API server.
+#: tests/unit/keys has the rules, and the first test here has a real API server.
 extended = pytest.mark.extended
 #: Where the state before the deletion of a namespace is; an interrupted run has left it in the cluster.
 SOURCES = ["cluster", "earlier snapshot", "later snapshot", "stored changes", "interrupted"]

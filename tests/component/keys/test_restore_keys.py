@@ -39,7 +39,7 @@ from tests.support.keys.key_spaces import json_object, protobuf_object
 from tests.support.keys.seeded_cluster import DATA, LEASED, PODS, SeededCluster, create_seeded_cluster
 from tests.support.snapshots.backup_runner import list_entries
 
-pytestmark = [pytest.mark.component, pytest.mark.slow]
+pytestmark = pytest.mark.component
 ROOT = Path(__file__).parents[3]
 MANY = {b"/many/%05d" % number: b"value %d " % number + b"x" * 200 for number in range(1000)}
 

@@ -31,7 +31,7 @@ from tests.support.keys.key_spaces import protobuf_object
 from tests.support.keys.seeded_cluster import SeededCluster, back_up_with_changes, create_seeded_cluster
 from tests.support.snapshots.etcd_tools import save_snapshot
 
-pytestmark = [pytest.mark.component, pytest.mark.slow]
+pytestmark = pytest.mark.component
 
 #: What one transaction writes; None deletes the key.
 Change = dict[str, str | None]

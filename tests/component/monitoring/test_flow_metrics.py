@@ -23,7 +23,7 @@ from tests.support.monitoring.scraped_cluster import (
 )
 from tests.support.prefect.server import PrefectServer, query_api
 
-pytestmark = [pytest.mark.component, pytest.mark.slow]
+pytestmark = pytest.mark.component
 
 
 def query_value(scraped: ScrapedCluster, name: str, labels: str = "") -> float | None:

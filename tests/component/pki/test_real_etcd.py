@@ -37,7 +37,7 @@ from tasks.machines.timelines.record import StateFile
 from tests.support.pki.factory import make_cluster, make_host
 from tests.support.ports import free_ports
 
-pytestmark = [pytest.mark.component, pytest.mark.slow]
+pytestmark = pytest.mark.component
 GROUP = grp.getgrgid(os.getgid()).gr_name
 
 

@@ -14,7 +14,7 @@ from tasks.data.snapshots.catalog import open_repository
 from tests.lab.system import wait_until
 from tests.support.etcd.loopback import NAMES, LoopbackCluster, run_loopback_cluster
 
-pytestmark = [pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.component, pytest.mark.timeout(600)]
 
 
 def enable_auth(members: LoopbackCluster) -> None:

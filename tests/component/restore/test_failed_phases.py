@@ -29,7 +29,7 @@ from tests.lab.system import wait_until
 from tests.support.etcd.loopback import CLI, NAMES, LoopbackCluster, run_loopback_cluster
 from tests.support.interruptions.failing_step import failing_step
 
-pytestmark = [pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.component, pytest.mark.timeout(600)]
 extended = pytest.mark.extended
 
 FIRST, SECOND, THIRD = NAMES

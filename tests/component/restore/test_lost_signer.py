@@ -10,7 +10,7 @@ from tasks.data.snapshots.format.signing import SIGNING_KEY_FILE
 from tests.support.etcd.loopback import NAMES
 from tests.support.prefect.restore_deployment import RestoreDeployment
 
-pytestmark = [pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.component, pytest.mark.timeout(600)]
 
 
 def test_the_parameter_in_the_refusal_restores_the_data_and_deletes_nothing(deployed: RestoreDeployment) -> None:

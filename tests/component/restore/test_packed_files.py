@@ -12,7 +12,7 @@ from tests.lab.releases import VERSIONS
 from tests.support.cli.subprocess_runner import CLI
 from tests.support.etcd.loopback import NAMES, run_loopback_cluster
 
-pytestmark = [pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.component, pytest.mark.timeout(600)]
 
 
 def test_an_archive_is_restored_and_our_own_object_is_imported(etcd_release_dir: Path, tmp_path: Path) -> None:

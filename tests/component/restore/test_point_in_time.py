@@ -19,7 +19,7 @@ from tests.support.etcd.loopback import NAMES, LoopbackCluster
 from tests.support.prefect.restore_deployment import kept_values
 from tests.support.prefect.server import PrefectServer, query_api
 
-pytestmark = [pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.component, pytest.mark.timeout(600)]
 
 
 @pytest.fixture(scope="module")

@@ -15,7 +15,7 @@ from tests.lab.releases import VERSIONS
 from tests.support.etcd.loopback import NAMES, run_loopback_cluster
 from tests.support.interruptions.failing_step import failing_step
 
-pytestmark = [pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.component, pytest.mark.timeout(600)]
 
 KEEP_ONE = "  retention: {last: 1, hourly: 0, daily: 0, weekly: 0, monthly: 0, min_verified: 1}\n  verify: opened\n"
 

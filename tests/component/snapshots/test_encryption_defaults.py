@@ -25,7 +25,7 @@ from tests.support.existing_clusters.kubeadm import KubeadmEtcd, run_kubeadm_etc
 from tests.support.s3.server import S3Server
 from tests.support.snapshots.encryption import IDENTITY, OTHER_IDENTITY, RECIPIENT
 
-pytestmark = [pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.component, pytest.mark.timeout(600)]
 
 SECRET = "CANARY-7731"
 OTHER_RECIPIENT = str(OTHER_IDENTITY.to_public())

@@ -8,7 +8,7 @@ from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS
 from tests.support.snapshots.fuzzing import fuzz_in_child
 from tests.support.snapshots.real_databases import write_real_database
 
-pytestmark = [pytest.mark.component, pytest.mark.slow]
+pytestmark = pytest.mark.component
 
 
 @pytest.mark.parametrize("version", NEWEST_ETCD_VERSIONS.values())

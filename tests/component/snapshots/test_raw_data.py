@@ -47,7 +47,7 @@ from tests.support.snapshots.salvage_trials import (
 )
 from tests.support.ssh.sshd import local_host
 
-pytestmark = [pytest.mark.component, pytest.mark.slow]
+pytestmark = pytest.mark.component
 
 
 @pytest.fixture

@@ -61,7 +61,7 @@ from tests.support.snapshots.salvage_trials import (
     write_input,
 )
 
-pytestmark = [pytest.mark.component, pytest.mark.slow]
+pytestmark = pytest.mark.component
 
 GetTruth = Callable[[str], RealDatabase]
 INPUT_KINDS: tuple[InputKind, ...] = ("directory", "database", "snapshot")

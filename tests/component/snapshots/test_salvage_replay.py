@@ -40,7 +40,7 @@ from tests.support.snapshots.salvage_trials import (
     write_input,
 )
 
-pytestmark = [pytest.mark.component, pytest.mark.slow]
+pytestmark = pytest.mark.component
 
 GetTruth = Callable[..., RealDatabase]
 OLDER_DATABASE = "an older copy of the database"

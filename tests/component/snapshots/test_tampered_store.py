@@ -40,7 +40,7 @@ from tests.support.members.verdicts import check_backups
 from tests.support.snapshots import tampering
 from tests.support.snapshots.encryption import IDENTITY, RECIPIENT
 
-pytestmark = [pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.component, pytest.mark.timeout(1200)]
 
 SNAPSHOTS = (*CLI, "snapshots")
 KEEP_ONLY_THE_LAST = RetentionSettings(last=1, hourly=0, daily=0, weekly=0, monthly=0)

@@ -14,7 +14,7 @@ from tests.lab.releases import VERSIONS
 from tests.support.etcd.loopback import NAMES, LoopbackCluster, run_loopback_cluster
 from tests.support.snapshots.encryption import IDENTITY, OTHER_IDENTITY, RECIPIENT
 
-pytestmark = [pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.component, pytest.mark.timeout(600)]
 
 RESTORE = ("disaster-restore", "--confirm", "demo")
 

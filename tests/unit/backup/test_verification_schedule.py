@@ -41,6 +41,8 @@ from tests.support.snapshots.store_builder import (
     read_store_catalog,
 )
 
+pytestmark = pytest.mark.slow
+
 DAY, HOUR = timedelta(days=1), timedelta(hours=1)
 NEW_RECIPIENT = str(OTHER_IDENTITY.to_public())
 

@@ -21,6 +21,8 @@ from tasks.base.config.problems import KeyPath
 from tasks.base.config.validation_errors import config_sections_by_path
 from tests.support.config.cluster_files import EXAMPLES, MINIMAL, parse_cluster_text
 
+pytestmark = pytest.mark.slow
+
 Document = dict[str, Any]
 FULL: Document = yaml.safe_load((EXAMPLES / "full.yaml").read_text())
 BASE: Document = yaml.safe_load(MINIMAL)

@@ -15,6 +15,8 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.config.load import ClusterFileError
 from tests.support.config.cluster_files import EXAMPLES, MINIMAL, parse_cluster_text
 
+pytestmark = pytest.mark.slow
+
 SECRET = "Pa55/w0rd!x"
 OTHER_SECRET = "zQ9-geheim"
 LEAKY = f"""\

@@ -19,6 +19,8 @@ from tasks.machines.etcd.members import HashKV
 from tests.support.members.member_facts import CURRENT_TIMELINE
 from tests.support.timelines.histories import CREATION, TimelineHistory
 
+pytestmark = pytest.mark.slow
+
 NOW = 100.0
 
 

@@ -23,6 +23,8 @@ from tasks.data.copies.retention_rules import (
 from tasks.data.snapshots.backup_age import is_future_dated, max_backup_age_for_cron
 from tasks.data.snapshots.format.manifest import SnapshotKind
 
+pytestmark = pytest.mark.slow
+
 NOW = datetime(2026, 11, 24, 14, 30, tzinfo=UTC)
 no_deadline = hypothesis_settings(deadline=None)  # the machine may be busy
 RULES = ("last", "hourly", "daily", "weekly", "monthly", "min_verified")

@@ -36,6 +36,8 @@ from tests.support.monitoring.simulated_host import SimulatedMonitoringHost
 from tests.support.plans.examples import plan_example_monitoring
 from tests.support.plans.outline import list_task_names
 
+pytestmark = pytest.mark.slow
+
 HOOK = "receivers: [{name: ops, webhook: {url: 'http://h/', token: env:TOKEN}}]"
 TOKEN = "/etc/alertmanager/clusters/etcd-prod-a.ops.token"
 

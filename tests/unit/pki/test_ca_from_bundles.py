@@ -22,6 +22,8 @@ from tests.support.snapshots.bundles import make_bundle
 from tests.support.snapshots.encrypted_backups import OBJECT_FAULTS, BackupMachine
 from tests.support.snapshots.encryption import RECIPIENT
 
+pytestmark = pytest.mark.slow
+
 
 class BackupsWithCa(BackupMachine):
     """Three backups, the newest first; the oldest has a CA that was replaced since."""

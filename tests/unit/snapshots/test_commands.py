@@ -28,6 +28,8 @@ from tests.support.restore.sources import add_openable_snapshot
 from tests.support.snapshots.segments import add_segments, make_changes
 from tests.support.snapshots.store_builder import KEY, TRUSTED, add_stored_snapshot, fake_database, read_store_catalog
 
+pytestmark = pytest.mark.slow
+
 HOUR = timedelta(hours=1)
 TODAY = datetime.now(UTC).replace(microsecond=0)
 

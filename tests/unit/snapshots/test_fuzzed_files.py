@@ -27,6 +27,8 @@ from tests.support.snapshots.etcd_tools import create_empty_database
 from tests.support.snapshots.fuzzing import DATABASE_PATH, LOG_PATH, Record, fuzz_in_child, write_log
 from tests.support.snapshots.protobuf import encode_protobuf_message as encode
 
+pytestmark = pytest.mark.slow
+
 PAGE_BYTES = 4096
 PUT = encode({1: b"/registry/secrets/a/b", 2: b"k8s:enc:aescbc:v1:key1:value", 3: 7})
 TRANSACTION = encode({1: encode({2: 2, 3: b"a", 6: 5}), 2: encode({2: PUT}), 3: encode({3: encode({1: b"a"})})})

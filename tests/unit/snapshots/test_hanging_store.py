@@ -35,6 +35,8 @@ from tests.support.snapshots.store_builder import (
     read_store_catalog,
 )
 
+pytestmark = pytest.mark.slow
+
 #: Also applies to the store that works, whose fsync can take a second on a busy machine.
 TIMEOUT_SECONDS = 2.0
 

@@ -25,6 +25,8 @@ from tests.support.members.verdicts import list_broken_store_promises
 from tests.support.snapshots.segments import add_base_snapshot, add_segments, make_changes
 from tests.support.snapshots.store_builder import NOW, TRUSTED, UNTRUSTED_KEY, add_stored_snapshot, read_store_catalog
 
+pytestmark = pytest.mark.slow
+
 HOUR, DAY, YEAR = timedelta(hours=1), timedelta(days=1), timedelta(days=365)
 ONLY_LAST = RetentionSettings(last=1, hourly=0, daily=0, weekly=0, monthly=0, min_verified=1)
 FOR_300_DAYS = RetentionSettings(last=100, max_age=300 * DAY)

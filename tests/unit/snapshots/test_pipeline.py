@@ -25,6 +25,8 @@ from tasks.errors import SnapshotError, StoreError, StoreUnavailable
 from tests.support.snapshots.encryption import KEYS, RECIPIENTS
 from tests.support.snapshots.streams import CODECS, InMemoryUpload, fake_snapshot, split_stream
 
+pytestmark = pytest.mark.slow
+
 
 def failing_upload(at: int, error: Exception) -> InMemoryUpload:
     def before(sent: int) -> None:

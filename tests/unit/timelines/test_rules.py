@@ -12,6 +12,8 @@ import pytest
 from tasks.machines.timelines import rules
 from tests.support.timelines import model
 
+pytestmark = pytest.mark.slow
+
 EVERYTHING = ",".join([*model.FAULTS, "old-disk", "clone", "store", "late"])
 
 
