@@ -288,9 +288,11 @@ dd of="$p" bs=1M count="$size" iflag=count_bytes,fullblock status=none
 SHELL=/bin/sh split -b "$block" --filter="$print_checksum" -- "$p" || :
 """
 
+# The size says nothing if the file started as similar data, so a failure to decompress is reported on descriptor 3.
 _WRITE_RANGE_SCRIPT = r"""
-{unpack}dd of="$p" bs={block} seek={offset} oflag=seek_bytes conv=notrunc iflag=fullblock status=none
-[ "$(stat -c %s -- "$p")" -ge {end} ] || {{ echo "the input ended early" >&2; exit 74; }}
+failed=$({{ {unpack}dd of="$p" bs={block} seek={offset} oflag=seek_bytes conv=notrunc iflag=fullblock status=none
+}} 3>&1)
+[ -z "$failed" ] && [ "$(stat -c %s -- "$p")" -ge {end} ] || {{ echo "the input ended early" >&2; exit 74; }}
 """
 
 _FINISH_UPLOAD_SCRIPT = r"""
@@ -377,7 +379,7 @@ class _Upload:
     def _send_range(self, offset: int, end: int) -> int:
         """Send the range that starts at an offset, up to ``end`` at most; returns the offset of the next one."""
         count = min(PUSH_RANGE_BYTES, end - offset)
-        unpack = f"{DECOMPRESS_COMMANDS[self.codec]} | " if self.codec else ""
+        unpack = f"{{ {DECOMPRESS_COMMANDS[self.codec]} || echo yes >&3; }} | " if self.codec else ""
         script = self.destination.shell_variables + _WRITE_RANGE_SCRIPT.format(
             unpack=unpack, block=_DD_BLOCK_BYTES, offset=offset, end=offset + count
         )
