@@ -73,9 +73,13 @@ class Advice:
         return Message(self.summary, ". What to do: ", format_steps(self.steps, self.alternatives))
 
     def with_steps(self, *steps: NextStep) -> Advice:
-        """Return the advice with further steps, each in the place that its kind has in the order of all kinds."""
+        """Return the advice with further steps, each in the place that its kind has in the order of all kinds.
+
+        Within a kind, commands come first: the backup of data that is only in a process precedes any stop by hand.
+        """
         order = get_args(NextStepKind)
-        all_steps = sorted(dict.fromkeys((*steps, *self.steps)), key=lambda step: order.index(step.kind))
+        all_steps = list(dict.fromkeys((*steps, *self.steps)))
+        all_steps.sort(key=lambda step: (order.index(step.kind), not step.command))
         return replace(self, steps=tuple(all_steps))
 
     def with_alternatives(self, *alternatives: NextStep) -> Advice:

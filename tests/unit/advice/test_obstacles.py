@@ -11,6 +11,7 @@ import pytest
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.commands import build_member_command
+from tasks.base.findings import Finding
 from tasks.base.messages import Command
 from tasks.base.run import Run
 from tasks.data.cluster.state import ClusterState, build_cluster_state
@@ -126,6 +127,13 @@ def test_data_that_is_only_in_the_processes_is_backed_up_first(backup_revision: 
     state = make_cluster_state("deleted", "deleted", "deleted", cluster=cluster)
     advice = diagnose(Evidence(state, backup=replace(BACKUP, data_position=(1, backup_revision))))
     assert [step.command.name for step in advice.steps] == flows
+
+
+def test_that_backup_precedes_a_correction_that_stops_a_member() -> None:
+    state = make_cluster_state("deleted", "deleted", "deleted", cluster=make_cluster(3))
+    blockers = {"replace-member": [Finding.error("it has a wal-dir", "stop etcd, and move its log", "etcd-01")]}
+    advice = diagnose(Evidence(state, backup=replace(BACKUP, data_position=(1, 0)), blockers=blockers))
+    assert [step.command.name for step in advice.steps] == ["snapshot-backup", "", "replace-member"]
 
 
 @pytest.mark.parametrize(
