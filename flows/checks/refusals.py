@@ -31,14 +31,14 @@ from tasks.operations.shared_steps.first_timeline import ClusterIdentity
 def list_refusals(observation: Observation, plan: Callable[[], object]) -> list[EtcdFlowsError]:
     """Plan a flow, and return each reason for which it would be refused.
 
-    Left out are the advice itself, and a missing key of the CA if the flow would recover that from a backup.
+    A missing key of the CA is left out if the flow would recover it from a backup.
     """
     errors = [
         error
         for refusal in collect_error(plan)
         for error in (refusal.errors if isinstance(refusal, MultipleErrors) else (refusal,))
     ]
-    return [error for error in errors if not error.diagnosis and not _is_recoverable(observation, error)]
+    return [error for error in errors if not _is_recoverable(observation, error)]
 
 
 def _is_recoverable(observation: Observation, error: EtcdFlowsError) -> bool:
@@ -114,7 +114,8 @@ def _renewal_findings(observation: Observation, state: ClusterState) -> list[Fin
 
 
 def _to_findings(errors: Iterable[EtcdFlowsError]) -> list[Finding]:
-    return [Finding.from_error("error", error, host=error.host) for error in errors]
+    """Leave out the refusals that are a diagnosis: the advice is one already."""
+    return [Finding.from_error("error", error, host=error.host) for error in errors if not error.diagnosis]
 
 
 def _is_in_advice(*_: object) -> bool:

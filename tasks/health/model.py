@@ -37,6 +37,7 @@ class Check(Generic[*Facts]):
         blocks: The flows that are refused while it has an error.
         is_diagnosed: Whether its errors keep the diagnosis from being ``healthy``.
         repeats_advice: Whether a problem says only what the advice says, or ends with the advised command.
+        warns_independently: Whether its warnings are news with any diagnosis, despite the two fields before.
         needs_idle_hosts: Whether its problems mean nothing while another run is between two of its steps.
         failure_level: The level of the finding if ``judge`` raises an error.
         time_factor: How many times as long as the others ``doctor`` waits for it.
@@ -55,6 +56,7 @@ class Check(Generic[*Facts]):
     blocks: tuple[str, ...] = ()
     is_diagnosed: bool = False
     repeats_advice: Callable[[Finding, Advice, Observation], bool] | None = None
+    warns_independently: bool = False
     needs_idle_hosts: bool = False
     failure_level: FindingLevel = "warning"
     time_factor: int = 1

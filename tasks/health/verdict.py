@@ -90,9 +90,13 @@ class Verdict:
             (check, finding)
             for check, findings, _ in results
             for finding in findings
-            if finding.is_problem and (self.advice.is_healthy or not (check.is_diagnosed or check.repeats_advice))
-            if not self._is_minor(check, finding)
+            if finding.is_problem and not self._may_be_symptom(check, finding) and not self._is_minor(check, finding)
         ]
+
+    def _may_be_symptom(self, check: AnyCheck, finding: Finding) -> bool:
+        if self.advice.is_healthy or (check.warns_independently and finding.level == "warning"):
+            return False
+        return check.is_diagnosed or check.repeats_advice is not None
 
     @property
     def minor_findings(self) -> list[Finding]:

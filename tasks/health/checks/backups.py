@@ -218,6 +218,7 @@ CHECKS = (
         shows=IS_BACKED_UP,
         warning_breaks=(IS_BACKED_UP,),
         repeats_advice=_is_described_by_advice,
+        warns_independently=True,
     ),
     Check(
         "backups/each-store",

@@ -242,7 +242,7 @@ CHECKS = (
     ),
     Check("version", responding_members, _version_finding),
     Check("raft", responding_members, _raft_lag_finding),
-    Check("database", _each_database, _database_finding, is_diagnosed=True),
+    Check("database", _each_database, _database_finding, is_diagnosed=True, warns_independently=True),
     Check(
         "membership",
         responding_members,

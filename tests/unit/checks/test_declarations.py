@@ -3,20 +3,25 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 
+from flows.checks import replacement
 from flows.declarations import FLOWS_BY_NAME
 from tasks.base.findings import Finding
 from tasks.base.output.promises import SURVIVES
+from tasks.base.run import Run
 from tasks.errors import StoreError
+from tasks.health.advice.diagnoses import diagnose
 from tasks.health.advice.evidence import Evidence
+from tasks.health.incidents import build_check_results
 from tasks.health.model import Check
 from tasks.health.observe import Observation, each_host, everything, fact
 from tasks.health.registry import find_blockers, load_checks, run_checks
 from tests.support.members.member_facts import make_cluster_state
-from tests.support.members.verdicts import make_verdict
+from tests.support.members.verdicts import make_result, make_verdict
 
 NEW_CHECK = """
 from tasks.base.findings import Finding
@@ -87,3 +92,26 @@ def test_an_error_in_a_check_becomes_its_finding_and_leaves_its_promise_unknown(
         False,
     )
     assert [(promise.name, promise.state) for promise in result.judge_promises("warning")] == [(SURVIVES, "unknown")]
+
+
+def test_a_stopped_member_hides_neither_an_overdue_backup_nor_a_database_that_fills_up() -> None:
+    verdict = make_verdict(Evidence(make_cluster_state("runs", "runs", "stopped")))
+    results = [
+        make_result("service", Finding.error("etcd is inactive", host="etcd-03")),
+        make_result("backups/age", Finding.warning("it is overdue")),
+        make_result("database", Finding.warning("90% of the quota", host="etcd-01")),
+    ]
+    verdict = replace(verdict, results=results)
+    assert [check.id for check, _ in verdict.list_news(results)] == ["backups/age", "database"]
+    with Run():
+        faults = build_check_results(verdict, datetime.now(UTC)).faults
+    assert "backups/age" in [fault.key.check for fault in faults]
+
+
+def test_a_replacement_that_is_refused_with_a_diagnosis_does_not_pass(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: object) -> None:
+        raise diagnose(Evidence(make_cluster_state("runs", "stopped", "emptied"))).to_error()
+
+    monkeypatch.setattr(replacement, "plan_member_join", refuse)
+    (result,) = run_checks(replacement.CHECKS, observe_healthy_cluster())
+    assert {finding.level for finding in result.findings} == {"error"}
