@@ -14,7 +14,14 @@ from tasks.health.advice.data import list_missing_data_restores
 from tasks.health.advice.evidence import Evidence
 from tasks.health.advice.membership import stop_members_left_behind
 from tasks.health.advice.model import Advice
-from tasks.health.advice.steps import JOIN_FLOWS, bring_back_steps, describe_reasons, join_names, require_store
+from tasks.health.advice.steps import (
+    JOIN_FLOWS,
+    bring_back_steps,
+    describe_reasons,
+    join_names,
+    remedy_steps,
+    require_store,
+)
 from tasks.machines.pki.plan import missing_ca_key_remedy
 from tasks.machines.pki.renewal import host_cert_path
 
@@ -55,20 +62,18 @@ def _add_prerequisites(evidence: Evidence, advice: Advice) -> Advice:
 
 
 def _remove_blockers(evidence: Evidence, advice: Advice) -> Advice:
-    """Add a step for each error of a check that blocks an advised flow, unless a step deals with it already."""
+    """Name each error of a check that blocks an advised flow; add its remedy, unless a step may deal with it."""
     manual_steps = [step for step in advice.steps if step.kind not in ("run", "choose")]
     for flow in sorted(advice.flows):
         hosts_by_remedy = dict[Wording, dict[str, Wording]]()
         for error in evidence.blockers.get(flow, ()):
-            remedy = error.remedy or "correct that"
-            if not any(error.host in step.members or str(remedy) in step.text for step in manual_steps):
-                hosts_by_remedy.setdefault(remedy, {})[error.host or ""] = error.text
+            hosts_by_remedy.setdefault(error.remedy or "correct that", {})[error.host or ""] = error.text
         for remedy, problems in hosts_by_remedy.items():
             reasons = (line.lstrip(": ") for line in describe_reasons(problems))
             advice = advice.with_details(*(Message(f"{flow} would be refused: ", reason) for reason in reasons))
-            advice = advice.with_steps(
-                NextStep("fix", Message(f"For {flow}: ", remedy), members=tuple(filter(None, problems)))
-            )
+            names = [name for name in problems if not any(name in step.members for step in manual_steps)]
+            if names and not any(str(remedy) in step.text for step in manual_steps):
+                advice = advice.with_steps(*remedy_steps(Message(f"For {flow}: ", remedy), filter(None, names)))
     return advice
 
 

@@ -48,6 +48,14 @@ def test_what_would_refuse_the_command_is_dealt_with_before_it(first: Condition,
     assert f"{flow} would be refused: etcd-03: etcd keeps its write-ahead log in /srv/wal" in advice.summary
 
 
+def test_a_step_on_the_same_host_does_not_hide_another_refusal() -> None:
+    state = make_cluster_state("emptied", "runs", "emptied")
+    blockers = {"disaster-restore": [Finding.error("it has a wal-dir", "move its log", "etcd-03")]}
+    advice = diagnose(Evidence(state, backup=replace(BACKUP, db_bytes=1 << 50), blockers=blockers))
+    assert "space" in advice.step_kinds
+    assert "disaster-restore would be refused: etcd-03: it has a wal-dir" in advice.summary
+
+
 @pytest.fixture
 def cluster(tmp_path: Path) -> Cluster:
     return replace(CLUSTER, pki=CLUSTER.pki.replace(state_dir=tmp_path))
