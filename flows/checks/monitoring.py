@@ -8,7 +8,7 @@ from datetime import datetime
 
 from tasks.base.findings import Finding
 from tasks.base.messages import Command, Message, Wording
-from tasks.health.checks.certificates import judge_expiry
+from tasks.health.checks.certificates import get_expiry_limits
 from tasks.health.model import Check
 from tasks.health.observe import Observation, everything, fact
 from tasks.machines.parallel import run_on_hosts
@@ -50,9 +50,9 @@ def read_prometheus_expiry(observation: Observation) -> dict[str, datetime]:
 
 
 def _certificate_findings(observation: Observation) -> Iterator[Finding]:
-    renewal = Command("renew-certificates", cluster=observation.cluster)
+    limits, renewal = get_expiry_limits(observation.cluster), Command("renew-certificates", cluster=observation.cluster)
     for name, expiry in read_prometheus_expiry(observation).items():
-        yield replace(judge_expiry(observation.cluster, "Prometheus's client certificate", expiry, renewal), host=name)
+        yield replace(limits.judge("Prometheus's client certificate", expiry, renewal), host=name)
 
 
 CHECKS = (

@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import cached_property, wraps
-from statistics import mode
 from typing import Any, TypeVar
 
 from tasks.base.config.cluster import Cluster, Host
@@ -18,7 +17,7 @@ from tasks.errors import EtcdFlowsError
 from tasks.health.advice.diagnoses import diagnose
 from tasks.health.advice.evidence import Evidence
 from tasks.health.advice.model import Advice
-from tasks.machines.etcd.members import ClusterView, MemberListEntry
+from tasks.machines.etcd.members import ClusterView
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.preflight.connectivity import ConnectionResult
 from tasks.machines.preflight.probe import HostProbe
@@ -82,14 +81,9 @@ class Observation:
         return self.evidence.state.member_errors
 
     @property
-    def member_list(self) -> tuple[MemberListEntry, ...]:
-        """Etcd's member list, as most members report it; empty if none does."""
-        return mode([view.members for view in self.views.values()] or [()])
-
-    @property
     def member_count(self) -> int:
         """The number of members in etcd's list; only if that is unknown, in the cluster file."""
-        return len(self.member_list or self.cluster.members)
+        return self.evidence.member_count
 
     @cached_property
     def advice(self) -> Advice:

@@ -221,6 +221,4 @@ def advise_on_unknown_state(evidence: Evidence) -> Advice | None:
 
 def describe_healthy_cluster(evidence: Evidence) -> Advice:
     """Say that nothing has to be done."""
-    listed_count = max((len(view.members) for view in evidence.state.views.values()), default=0)
-    count = listed_count or len(evidence.cluster.members)
-    return Advice(f"healthy ({len(evidence.state.views)}/{plural(count, 'member')})")
+    return Advice(f"healthy ({len(evidence.state.views)}/{plural(evidence.member_count, 'member')})")

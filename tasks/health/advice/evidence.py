@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
+from statistics import mode
 from typing import NamedTuple
 
 from tasks.base.config.cluster import Cluster
@@ -165,7 +166,7 @@ class Evidence:
         kubernetes_certificates: With kubeadm, Kubernetes' certificates on each host.
         blockers: The errors of the checks that block an advised flow, by the flow's name.
         failed_runs: The repairs that have just failed on this machine.
-        health_errors: See :func:`tasks.health.checks.member_health.select_health_errors`.
+        health_errors: See :func:`tasks.health.verdict.select_diagnosed_errors`.
     """
 
     state: ClusterState
@@ -212,6 +213,11 @@ class Evidence:
     def has_hosts(self) -> bool:
         """Whether the hosts were asked, and not only the members' client ports."""
         return bool(self.state.observed.hosts)
+
+    @property
+    def member_count(self) -> int:
+        """The number of members in etcd's list, as most report it; only if that is unknown, in the cluster file."""
+        return mode([len(view.members) for view in self.state.views.values()] or [0]) or len(self.cluster.members)
 
     @cached_property
     def damaged_members(self) -> dict[str, str]:

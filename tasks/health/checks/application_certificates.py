@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from datetime import UTC, datetime, timedelta
+from dataclasses import replace
+from datetime import timedelta
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.findings import Finding
 from tasks.base.messages import Message
 from tasks.data.clients.issued_certificates import CertificateRecord, IssuedCertificates, read_issued_certificates
-from tasks.health.checks.certificates import CERTIFICATE_ERROR_DAYS, CERTIFICATE_WARNING_DAYS
+from tasks.health.checks.certificates import CERTIFICATE_ERROR_DAYS, CERTIFICATE_WARNING_DAYS, ExpiryLimits
 from tasks.health.model import Check
 from tasks.health.observe import Observation, fact
 
@@ -37,23 +38,21 @@ def application_certificate_findings(cluster: Cluster, certificates: IssuedCerti
             Message("an application's certificate may be missing here: ", error.message), error.remedy or ""
         )
     for record in certificates.in_use:
-        yield judge_expiry(cluster, record, datetime.now(UTC))
+        yield _expiry_finding(cluster, record)
 
 
-def judge_expiry(cluster: Cluster, record: CertificateRecord, now: datetime) -> Finding:
+def _expiry_finding(cluster: Cluster, record: CertificateRecord) -> Finding:
     """Warn 30 days before the end. In the last week it is an error, but not yet for most of a short lifetime."""
-    days_left = (record.expiry - now) / timedelta(days=1)
-    text = f"the certificate of {record.name} {'expires' if days_left > 0 else 'expired'} on {record.expiry:%Y-%m-%d}"
-    if days_left >= CERTIFICATE_WARNING_DAYS:
-        return Finding.ok(text)
-    # The command is in the text, since `status` shows no remedies.
-    problem = Message(f"{text}; to renew it: ", record.build_renewal_command(cluster).in_backticks)
+    error_days = min(CERTIFICATE_ERROR_DAYS, record.days / 3)
+    limits = ExpiryLimits(timedelta(days=CERTIFICATE_WARNING_DAYS), timedelta(days=error_days))
     remedy = Message(
         "renew it, and give the application the new files; or, if it is no longer in use, run ",
         record.build_dismissal_command(cluster).in_backticks,
     )
-    is_urgent = days_left < min(CERTIFICATE_ERROR_DAYS, record.days / 3)
-    return Finding.error(problem, remedy) if is_urgent else Finding.warning(problem, remedy)
+    finding = limits.judge(f"the certificate of {record.name}", record.expiry, remedy)
+    # The command is in the text, since `status` shows no remedies.
+    text = Message(finding.text, "; to renew it: ", record.build_renewal_command(cluster).in_backticks)
+    return replace(finding, text=text) if finding.is_problem else finding
 
 
 CHECKS = (Check("certificates/applications", _recorded_certificates, application_certificate_findings),)

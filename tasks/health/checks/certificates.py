@@ -29,12 +29,24 @@ class ExpiryLimits(NamedTuple):
     warning: timedelta
     error: timedelta
 
+    def judge(self, subject: str, expiry: datetime, remedy: Wording) -> Finding:
+        """Say when a certificate expires, with the remedy if that is soon.
+
+        Args:
+            subject: The start of the sentence: ``peer.crt``.
+        """
+        time_left = expiry - datetime.now(UTC)
+        text = f"{subject} {'expires' if time_left > timedelta() else 'expired'} on {expiry:%Y-%m-%d}"
+        if time_left >= self.warning:
+            return Finding.ok(text)
+        return Finding.of("error" if time_left < self.error else "warning", text, remedy)
+
 
 #: Days before a certificate expires at which it is a warning, and an error.
 CERTIFICATE_WARNING_DAYS, CERTIFICATE_ERROR_DAYS = 30, 7
 
 
-def get_expiry_limits(cluster: Cluster, *, is_ca: bool) -> ExpiryLimits:
+def get_expiry_limits(cluster: Cluster, *, is_ca: bool = False) -> ExpiryLimits:
     """Return the limits; shorter if certificates are issued for a short time. A new CA has to reach all clients."""
     pki = cluster.pki
     if is_ca:
@@ -43,19 +55,6 @@ def get_expiry_limits(cluster: Cluster, *, is_ca: bool) -> ExpiryLimits:
         timedelta(days=min(CERTIFICATE_WARNING_DAYS, pki.leaf_days / 3)),
         timedelta(days=min(CERTIFICATE_ERROR_DAYS, pki.leaf_days / 10)),
     )
-
-
-def judge_expiry(cluster: Cluster, subject: str, expiry: datetime, remedy: Wording, *, is_ca: bool = False) -> Finding:
-    """Say when a certificate expires, with the remedy if that is soon.
-
-    Args:
-        subject: The start of the sentence: ``peer.crt``.
-    """
-    time_left, limits = expiry - datetime.now(UTC), get_expiry_limits(cluster, is_ca=is_ca)
-    text = f"{subject} {'expires' if time_left > timedelta() else 'expired'} on {expiry:%Y-%m-%d}"
-    if time_left >= limits.warning:
-        return Finding.ok(text)
-    return Finding.of("error" if time_left < limits.error else "warning", text, remedy)
 
 
 def _select_most_urgent(findings: Sequence[Finding]) -> Finding:
@@ -86,7 +85,7 @@ def client_certificate_findings(cluster: Cluster) -> Iterator[Finding]:
         remedy = "check that file and its permissions, or correct client_certificate in the cluster file"
         yield Finding.warning(f"{subject} can't be read", remedy)
         return
-    finding = judge_expiry(cluster, subject, expiry, _advise_on_client_certificate(cluster))
+    finding = get_expiry_limits(cluster).judge(subject, expiry, _advise_on_client_certificate(cluster))
     if not is_configured_cert_needed(cluster):
         finding = Finding.ok(finding.text + "; from then on, that of a member is read over SSH")
     yield finding
@@ -144,7 +143,7 @@ def first_expiry_finding(
     findings = []
     for name in sorted(expiries, key=lambda name: (expiries[name], name != "ca")):
         remedy = advise_renewal(cluster, name, rotation_stage).remedy
-        findings.append(judge_expiry(cluster, f"{name}.crt", expiries[name], remedy, is_ca=name == "ca"))
+        findings.append(get_expiry_limits(cluster, is_ca=name == "ca").judge(f"{name}.crt", expiries[name], remedy))
     finding = replace(_select_most_urgent(findings), host=host_name)
     return finding if finding.is_problem else replace(finding, text="the first to expire: " + finding.text)
 
@@ -163,7 +162,8 @@ def endpoint_expiry_findings(
     for expiry, kind, member in sorted(certificates):
         subject = f"the {kind} certificate" if findings else f"the first to expire on the members: {kind} certificate,"
         remedy = _advise_on_foreign_certificate(None if kind == "ca" else state, member)
-        findings.append(replace(judge_expiry(cluster, subject, expiry, remedy, is_ca=kind == "ca"), host=member))
+        limits = get_expiry_limits(cluster, is_ca=kind == "ca")
+        findings.append(replace(limits.judge(subject, expiry, remedy), host=member))
     if findings:
         yield _select_most_urgent(findings)
 
@@ -193,7 +193,8 @@ def local_ca_finding(cluster: Cluster) -> Finding:
             f"no CA in {state_dir}: bootstrap-cluster creates one; check-cluster shows whether an existing one is safe"
         )
     rotation = advise_renewal(cluster, "ca", read_next_rotation_stage(cluster)).remedy
-    finding = judge_expiry(cluster, f"the CA in {state_dir}", authority.cert.not_valid_after_utc, rotation, is_ca=True)
+    limits = get_expiry_limits(cluster, is_ca=True)
+    finding = limits.judge(f"the CA in {state_dir}", authority.cert.not_valid_after_utc, rotation)
     if finding.is_problem or authority.can_issue:
         return finding
     remedy = "copy ca.key (0600) here for runs that issue certificates; all others need only ca.crt"
