@@ -54,6 +54,8 @@ class StoreHistory:
         self._find_and_repair_damage()
         if isinstance(self._member, ExternalMember):
             self._reset_cluster(self._member)
+        else:
+            self._issue_certificates()
         listing = json.loads(self._operator.run("snapshots", "list", CLUSTER_FILE, "--json"))
         return {
             "etcd_version": self._member.version,
@@ -75,6 +77,11 @@ class StoreHistory:
         self._member.etcdctl("del", "--prefix", "/app/deleted/")
         self._back_up(codes=(0, 1))
         self._operator.run("snapshots", "unpin", CLUSTER_FILE, pinned_id)
+
+    def _issue_certificates(self) -> None:
+        """Only one of the two stays in use."""
+        for words in (["billing"], ["retired"], ["retired", "--dismiss"]):
+            self._operator.run("client-certificate", CLUSTER_FILE, *words)
 
     def _import_files(self) -> None:
         home = self._operator.home

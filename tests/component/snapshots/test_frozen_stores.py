@@ -7,11 +7,14 @@ import json
 import re
 import tomllib
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from tasks.base.config.load import load_cluster
+from tasks.data.clients.issued_certificates import read_issued_certificates
 from tasks.data.snapshots.catalog import read_catalog
 from tasks.data.snapshots.format.marks import mark_to_json
 from tasks.data.snapshots.format.signing import SIGNATURE_LINE_BYTES
@@ -34,9 +37,11 @@ FIRST_KINDS = {
     *("snapshot.db", "snapshot.db.zst", "snapshot.db.age", "snapshot.db.zst.age", "bundle"),
     *("verification", "failed-drill", "pin", "unpin", "split", "segment.zst", "segment.zst.age"),
 }
+SECOND_KINDS = FIRST_KINDS | {"equal", "unreadable", "damaged-bundle", "damaged-changes", "pack.zst", "pack.zst.age"}
 KINDS_BY_RELEASE = {
     "0.1.0": FIRST_KINDS | {"continued"},
-    "0.2.0": FIRST_KINDS | {"equal", "unreadable", "damaged-bundle", "damaged-changes", "pack.zst", "pack.zst.age"},
+    "0.2.0": SECOND_KINDS,
+    "0.3.0": SECOND_KINDS | {"certificate"},
 }
 each_store = pytest.mark.parametrize("store", FROZEN_STORE_NAMES, indirect=True)
 
@@ -86,6 +91,7 @@ def test_the_stores_have_every_kind_of_object_and_none_is_ignored(release: str, 
             assert json.dumps(written_again) == json.dumps(stored), "the same values, in the same order"
         for entry in catalog.entries:
             kinds |= {entry.kind, Path(entry.manifest.object).name, *(["bundle"] if entry.bundle else [])}
+        kinds |= {"certificate" for _ in store.list("certificates/")}
         for segment in catalog.segments:
             is_pack = store.get(segment.key).startswith(b"etcd-flows-pack/")
             kinds.add(("pack" if is_pack else "segment") + segment.key[segment.key.index(".zst") :])
@@ -133,3 +139,16 @@ def test_the_cluster_file_and_the_ca_are_recovered_from_a_bundle(store: FrozenSt
     recovered = store.operator.root / "recovered"
     assert "name: frozen" in (recovered / "cluster.yaml").read_text()
     assert {"ca.crt", "ca.key"} <= {path.name for path in (recovered / "state").iterdir()}
+
+
+@pytest.mark.parametrize(
+    "store",
+    [f"{release}-encrypted" for release, kinds in KINDS_BY_RELEASE.items() if "certificate" in kinds],
+    indirect=True,
+)
+def test_the_certificates_that_are_in_use_are_known(store: FrozenStore) -> None:
+    cluster = load_cluster(store.operator.file).cluster
+    certificates = read_issued_certificates(
+        replace(cluster, pki=replace(cluster.pki, state_dir=store.operator.root / "state"))
+    )
+    assert ([record.name for record in certificates.in_use], certificates.errors) == (["billing"], [])
