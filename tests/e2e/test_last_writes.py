@@ -136,7 +136,7 @@ def test_the_deletions_of_a_leader_that_was_cut_off_are_named_and_not_applied(
 
 def test_logs_whose_databases_are_lost_continue_the_backup(cluster: RunningCluster) -> None:
     product, hosts = cluster.product, cluster.hosts
-    product.run_ok("snapshot-backup")
+    backup = product.run_ok("snapshot-backup").json["snapshot"]
     write_keys(hosts[0], "logged", 20)
     directory = data_dir(hosts[0])
     for host in hosts:
@@ -151,3 +151,11 @@ def test_logs_whose_databases_are_lost_continue_the_backup(cluster: RunningClust
     assert count_keys(hosts[0], "logged") == 20
     assert not [statement for statement in loss["statements"] if statement.startswith("lost: no")]
     check(cluster, "healthy")
+
+    # The backup alone is other data, so this repeats no restore.
+    loss = product.run_ok("disaster-restore", "--snapshot", backup, *CONFIRM).json["loss"]
+    assert count_keys(hosts[0], "logged") == 0
+    assert [
+        statement for statement in loss["statements"] if statement.startswith("undone:") and "revision" in statement
+    ]
+    print(loss["statements"])

@@ -90,7 +90,9 @@ def infer_common_revision(
             continue
         revision = min(state.revision, source_state.revision)
         if later_state and revision == state.revision:
-            revision = timelines[later_state.timeline].first_revision or revision
+            timeline = timelines[later_state.timeline]
+            if not timeline.source.has_logged_writes:  # otherwise, it has started with writes that the source lacks
+                revision = timeline.first_revision or revision
         is_same_snapshot = state.name == source_state.name
         return CommonRevision(revision, Containment.CONTAINS if is_same_snapshot else Containment.PRESUMABLY_CONTAINS)
     return CommonRevision(0)

@@ -352,7 +352,8 @@ class _Upload:
         copy = as_owner_script(similar.owner_of, self.destination.shell_variables + values + _COPY_INPUT_SCRIPT)
         script = f"{self._list_codecs_script}echo ----\n(\n{similar.print_script}) </dev/null 2>/dev/null | {copy}"
         root_shell, what = Shell(self.shell.host, self.shell.guard), f"writing {self.destination.remote}"
-        output = self.retry_policy.run(lambda: root_shell.run(script, timeout=timeout_for_bytes(size), what=what))
+        timeout = timeout_for_bytes(size // _LOCAL_COPY_SPEEDUP)
+        output = self.retry_policy.run(lambda: root_shell.run(script, timeout=timeout, what=what))
         codecs, _, checksums = output.text.partition("----")
         self.codec = choose_transfer_codec(self.file, size, codecs.split())
         return [line.partition(" ")[0] for line in checksums.strip().splitlines()]
@@ -444,6 +445,7 @@ def _checksum_error(shell: Shell, remote: str, reason: str) -> HostError:
 
 
 MIN_BYTES_PER_SECOND = 256 << 10  # bytes per second; a slower command is ended and started from scratch
+_LOCAL_COPY_SPEEDUP = 32  # a copy within a host that is not this much faster is given up, and the data is sent
 
 T = TypeVar("T")
 

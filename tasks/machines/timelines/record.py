@@ -55,12 +55,14 @@ class TimelineSource:
         name: Id of the snapshot (perhaps with ``@REVISION``), name of the file, or ``HOST:PATH``.
         timeline: Number of the data's own timeline; 0 if that is unknown.
         revision: Newest revision of the data.
+        has_logged_writes: Whether later writes were added to it, from a member's log.
     """
 
     kind: Literal["empty", "adopted", "snapshot", "file", "directory"]
     name: PrintableText = ""
     timeline: TimelineNumber = 0
     revision: Revision = 0
+    has_logged_writes: bool = False
 
 
 @dataclass(frozen=True)
@@ -115,7 +117,10 @@ class Timeline:
         Raises:
             InputError: :func:`parse_timeline` would reject it.
         """
-        content = (json.dumps(asdict(self), indent=2) + "\n").encode()
+        fields = asdict(self)
+        if not self.source.has_logged_writes:  # records without it must keep their bytes: see has_newer_format
+            del fields["source"]["has_logged_writes"]
+        content = (json.dumps(fields, indent=2) + "\n").encode()
         try:
             _timeline_adapter().validate_json(content[:MAX_RECORD_BYTES], strict=True)
         except ValidationError as error:

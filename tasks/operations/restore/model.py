@@ -70,8 +70,7 @@ class RestoredData:
 
     def __str__(self) -> str:
         """Identifies the data in plans; a timeline's number and revision are not part of what is approved."""
-        logged = self.source.others.logged or ()
-        last_writes = [sorted(writes.entries) for writes in logged if writes.obstacle is None]
+        last_writes = [sorted(writes.entries) for writes in self.source.applied_logs]
         edits = f"{last_writes} {self.revoked_ttl} {self.compacted} {bool(self.revision_bump)}"
         return f"{self.source.name} {edits} {self.timeline.members}"
 

@@ -214,12 +214,13 @@ def _define_timeline(
 ) -> Timeline:
     known_numbers = {*known_timeline_numbers(state.facts.values()), source.timeline}
     cluster_uuid = "" if request.clone else find_cluster_uuid(state.cluster, state.facts) or source.uuid
+    name = source.name.removeprefix("file:")
     return new_timeline(
         members,
         new_timeline_number(datetime.now(UTC), known_numbers),
         cluster_uuid or str(uuid.uuid4()),
         secrets.token_hex(8),
-        TimelineSource(_source_kind(source), source.name.removeprefix("file:"), source.timeline, source.revision),
+        TimelineSource(_source_kind(source), name, source.timeline, source.revision, bool(source.applied_logs)),
         first_revision=file.revision + revision_bump if revision_bump else 0,
         revoked_ttl=REVOKED_TTL_BY_LEASE_OPTION[request.leases],
         clone=request.clone,

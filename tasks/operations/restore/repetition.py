@@ -77,7 +77,7 @@ def _is_id_of(selector: str, source: TimelineSource) -> bool:
     """Whether an id, its end or its start, perhaps with ``@REVISION``, name this data."""
     name, _, revision = selector.partition("@")
     snapshot_id, _, rebuilt_revision = source.name.partition("@")
-    if source.kind != "snapshot":
+    if source.kind != "snapshot" or source.has_logged_writes:
         return False
     return is_name_of_snapshot(name, snapshot_id) and revision in (rebuilt_revision, str(source.revision))
 
@@ -155,7 +155,8 @@ def find_timeline_restored_from(state: ClusterState, source: RestoreSource) -> T
         return None
     # The revision counts, too: a cron job writes each snapshot to the same file.
     name = to_printable_text(source.name.removeprefix("file:"))
-    return timeline if (timeline.source.name, timeline.source.revision) == (name, source.revision) else None
+    restored = (timeline.source.name, timeline.source.revision, timeline.source.has_logged_writes)
+    return timeline if restored == (name, source.revision, bool(source.applied_logs)) else None
 
 
 @task("check-for-writes")
@@ -194,9 +195,9 @@ def _describe_auth_changes(state: ClusterState, contents: DatabaseContents) -> s
     if not all(view.auth_revision for view in views):
         return "it is unknown whether users or roles have changed since"
     if any(view.auth_enabled != contents.auth_enabled for view in views):
-        return f"authentication was {'disabled' if contents.auth_enabled else 'enabled'} since"
+        return f"authentication is {'disabled' if contents.auth_enabled else 'enabled'}, unlike in that data"
     if any(view.auth_revision != contents.auth_revision for view in views):
-        return "users or roles have changed since"
+        return "its users or roles are not those of that data"
     return ""
 
 

@@ -104,6 +104,11 @@ class RestoreSource:
         return is_snapshot_id(self.name.partition("@")[0])
 
     @property
+    def applied_logs(self) -> list[LoggedWrites]:
+        """The writes from members' logs that it has beyond ``revision``."""
+        return [writes for writes in self.others.logged or () if writes.obstacle is None]
+
+    @property
     def has_stored_changes(self) -> bool:
         """Whether it is a snapshot that was rebuilt as of another revision."""
         return self.is_stored and "@" in self.name

@@ -38,6 +38,8 @@ def describe_restored_data(restore: Restore, age: str = "") -> str:
     source = restore.data.source
     text = "a file dated" if source.is_file else "the state of"
     text += f" {format_time(source.taken_at)}{age}"
+    if source.is_stored and source.applied_logs:
+        text += ", with the later writes in a member's log"
     if source.cluster not in ("", restore.cluster.name):
         text += f", from the cluster {source.cluster}"
     return f"{text}; {_format_key_count(restore.data.keys)}"

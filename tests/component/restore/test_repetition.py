@@ -48,7 +48,7 @@ def test_a_repeated_request_is_refused_unless_the_cluster_is_as_requested(
     assert "has kept other leases" in message
     members.etcdctl(NAMES[0], "user add intruder --no-password")
     message, _ = read_refusal(members, *restore)
-    assert message.endswith("but users or roles have changed since")
+    assert message.endswith("but its users or roles are not those of that data")
 
     members.etcdctl(NAMES[0], "put kept bad")
     assert_bootstrap_accepts_only(members, (snapshot, f"before {after_snapshot:%Y-%m-%dT%H:%M:%S}"), tmp_path)

@@ -100,6 +100,12 @@ def test_the_records_of_restores_show_the_last_common_revision(
     assert infer_common_revision(inventory, TIMELINES, *states) == expected
 
 
+def test_a_backup_lacks_the_writes_that_its_restore_has_added_from_a_log() -> None:
+    timelines = {2: replace(TIMELINES[2], source=replace(ORIGIN, has_logged_writes=True))}
+    inventory = build_inventory(COPIES.values(), (), 100.0)
+    assert infer_common_revision(inventory, timelines, ("restored", 1005), ("origin", 20)) == CommonRevision(20)
+
+
 @pytest.mark.parametrize(
     ("writes", "compacted", "cluster_id", "expected"),
     [

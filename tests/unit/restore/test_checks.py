@@ -263,10 +263,10 @@ def without_client_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     [
         ({}, {}, ""),
         ({"auth_enabled": True}, {"reports_auth_enabled": True}, ""),
-        ({"auth_enabled": True}, {"reports_auth_enabled": True, "auth_revision": 8}, "users or roles have changed"),
-        ({}, {"auth_revision": 8}, "but users or roles have changed"),
-        ({"auth_enabled": True}, {}, "authentication was disabled"),
-        ({}, {"reports_auth_enabled": True}, "authentication was enabled"),
+        ({"auth_enabled": True}, {"reports_auth_enabled": True, "auth_revision": 8}, "users or roles are not those"),
+        ({}, {"auth_revision": 8}, "but its users or roles are not those"),
+        ({"auth_enabled": True}, {}, "authentication is disabled"),
+        ({}, {"reports_auth_enabled": True}, "authentication is enabled"),
         ({}, {"auth_revision": 0}, "unknown whether users or roles"),
     ],
 )
