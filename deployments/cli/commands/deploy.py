@@ -90,9 +90,9 @@ def run_deploy(
 ) -> int:
     """Register deployments with a Prefect server.
 
-    Each cluster file gets one deployment per flow. To register only some clusters, name them. Clusters without a file
-    stay registered, as their files may be on another machine. If registering a cluster would remove one of its
-    schedules, that cluster is changed only if you name it.
+    Each cluster gets up to four deployments; all clusters share the others. To register only some clusters, name them.
+    Clusters without a file stay registered, as their files may be on another machine. If registering a cluster would
+    remove one of its schedules, that cluster is changed only if you name it.
     """
     if token and not git:
         raise InputError("--git-token is only used together with --git", remedy="add --git URL")
