@@ -6,6 +6,7 @@ The tests share the hosts, and each leaves a healthy cluster.
 from __future__ import annotations
 
 import hashlib
+import re
 from typing import Any
 
 import pytest
@@ -155,7 +156,4 @@ def test_logs_whose_databases_are_lost_continue_the_backup(cluster: RunningClust
     # The backup alone is other data, so this repeats no restore.
     loss = product.run_ok("disaster-restore", "--snapshot", backup, *CONFIRM).json["loss"]
     assert count_keys(hosts[0], "logged") == 0
-    assert [
-        statement for statement in loss["statements"] if statement.startswith("undone:") and "revision" in statement
-    ]
-    print(loss["statements"])
+    assert any(re.match(r"undone: .*, revisions \d+ to", statement) for statement in loss["statements"])
