@@ -162,6 +162,10 @@ class Refused(EtcdFlowsError):
     usual_state = "nothing was changed"
 
 
+class NotConfirmed(Refused):
+    """The run lacks a valid confirmation. Nothing was changed."""
+
+
 class LockHeld(Refused):
     """Another run holds the cluster's lock. Nothing was changed."""
 

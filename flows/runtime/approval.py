@@ -15,7 +15,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message, Options
 from tasks.base.output.progress import emit
 from tasks.base.run import current_run
-from tasks.errors import Refused
+from tasks.errors import NotConfirmed
 from tasks.machines.plans.model import Plan
 
 _UNNAMED = "an unnamed user"
@@ -69,14 +69,14 @@ def check_confirmation(cluster: Cluster, confirm: str) -> None:
     """Refuse unless the cluster's name was given as confirmation, and that is still valid."""
     if confirm != cluster.name:
         problem = f"the confirmation is {confirm!r}" if confirm else "the confirmation is missing"
-        raise Refused(
+        raise NotConfirmed(
             f"{problem}; expected the cluster's name, {cluster.name!r}",
             remedy=Message(
                 "review the plan (", Options("--plan"), "), then run again with ", Options("--confirm", cluster.name)
             ),
         )
     if expired := confirmation_expiry_reason():
-        raise Refused(
+        raise NotConfirmed(
             expired,
             remedy=Message(
                 "review the plan (",

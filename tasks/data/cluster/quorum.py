@@ -62,17 +62,6 @@ class Quorum:
         """The other healthy members, without those whose data is corrupt."""
         return tuple(name for name in self.healthy if name not in {host.name, *self.corrupt_members})
 
-    def has_nospace_alarm(self, member_id: str) -> bool:
-        """Whether a NOSPACE alarm is about this member; any such alarm blocks all writes.
-
-        If these alarms are only about members that do not respond, all members count as full.
-        """
-        full_ids = {alarm_member_id for kind, alarm_member_id in self.alarms if kind == "NOSPACE"}
-        responding_full_ids = full_ids & {
-            self.membership_by_host[name].member_id for name in self.healthy if name in self.membership_by_host
-        }
-        return member_id in full_ids or bool(full_ids and not responding_full_ids)
-
     @property
     def blamed_members(self) -> tuple[str, ...]:
         """Names of the members that etcd names in a CORRUPT alarm, rightly or not."""

@@ -16,7 +16,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.local.state_dir import cluster_state_dir, write_file_atomically
 from tasks.base.messages import Command, Message
 from tasks.base.run import current_run
-from tasks.errors import EtcdFlowsError, InputError, LockHeld, join_remedies
+from tasks.errors import EtcdFlowsError, InputError, LockHeld, NotConfirmed, join_remedies
 
 #: The flows that a diagnosis advises.
 REPAIR_FLOWS = frozenset(
@@ -65,7 +65,7 @@ def record_failure(cluster: Cluster, command: Command) -> Iterator[None]:
     """Wrap the run of one of :data:`REPAIR_FLOWS`: record that it has failed, or forget the earlier failures."""
     try:
         yield
-    except (InputError, LockHeld):  # these say nothing about the repair
+    except (InputError, LockHeld, NotConfirmed):  # these say nothing about the repair
         raise
     except EtcdFlowsError as error:
         if not current_run().was_interrupted:

@@ -85,7 +85,8 @@ def client_certificate_findings(cluster: Cluster) -> Iterator[Finding]:
         remedy = "check that file and its permissions, or correct client_certificate in the cluster file"
         yield Finding.warning(f"{subject} can't be read", remedy)
         return
-    finding = get_expiry_limits(cluster).judge(subject, expiry, _advise_on_client_certificate(cluster))
+    limits = ExpiryLimits(timedelta(days=CERTIFICATE_WARNING_DAYS), timedelta(days=CERTIFICATE_ERROR_DAYS))
+    finding = limits.judge(subject, expiry, _advise_on_client_certificate(cluster))
     if not is_configured_cert_needed(cluster):
         finding = Finding.ok(finding.text + "; from then on, that of a member is read over SSH")
     yield finding

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 from flows.checks.refusals import CHECKS
 from tasks.base.run import Run
 from tasks.health.advice.evidence import Evidence
@@ -13,7 +15,7 @@ from tasks.health.registry import find_blockers, run_checks
 def advise_with_blockers(evidence: Evidence) -> Advice:
     """Return the advice, after the flows that it names were asked whether they would refuse."""
     observation = Observation(evidence)
-    with Run():
+    with Run(), mock.patch("flows.checks.refusals.locate_etcd_release"):  # it would ask GitHub
         results = run_checks(CHECKS, observation)
     blockers = {flow: find_blockers(results, flow) for flow in observation.advice.flows}
     return observation.with_evidence(blockers=blockers).advice

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from flows.runtime.approval import check_confirmation
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.commands import build_member_command
 from tasks.base.findings import Finding
@@ -70,6 +71,12 @@ def run_command(cluster: Cluster, command: Command, error: EtcdFlowsError | None
 
 def advise_on_stopped_member(cluster: Cluster) -> Advice:
     return diagnose(Evidence(make_cluster_state("runs", "runs", "stopped"), failed_runs=read_failed_runs(cluster)))
+
+
+def test_a_missing_confirmation_is_no_failed_repair(cluster: Cluster) -> None:
+    with Run(), pytest.raises(Refused), record_failure(cluster, START):
+        check_confirmation(cluster, "")
+    assert not read_failed_runs(cluster)
 
 
 def test_a_command_that_has_just_failed_follows_its_remedy(cluster: Cluster) -> None:
