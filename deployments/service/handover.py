@@ -1,6 +1,6 @@
 """Hands a user's cluster over to the service, so that there is one cluster file and one state afterwards.
 
-* The cluster file moves to the service's directory, and a link takes its place.
+* The cluster file moves to the service's directory, and a link takes its place. A private file stays private.
 * The state directory moves to the service's home. So do backups that the unit can't see; others get a new owner.
 * Keys and certificates that the file names are copied: the user keeps the age key. SSH keys are not: the service gets
   its own (:mod:`deployments.service.access`).
@@ -26,6 +26,7 @@ from deployments.service.layout import (
     find_foreign_link,
     find_service_file,
     is_hidden_from_unit,
+    is_private_file,
     is_service_file,
 )
 from deployments.service.origin import EditedValue, Origin, origin_path, read_origin
@@ -78,6 +79,7 @@ class Handover:
     source: ClusterText
     origin: Origin
     is_new: bool  # whether the service has never had this cluster
+    is_private: bool  # whether some users may not read the file
     edits: dict[KeyPath, str] = field(default_factory=dict)
     preparations: list[ServiceStep] = field(default_factory=list)
     cleanups: list[ServiceStep] = field(default_factory=list)
@@ -112,6 +114,7 @@ def read_cluster(operator: Account, file: Path, service_environ: Mapping[str, st
     file = Path(os.path.abspath(file))  # noqa: PTH100 - Path.absolute keeps ..
     with (Account.from_uid(0) if file.parent == CLUSTERS_DIR else operator).acting():
         cluster, text = load_cluster(file, environ).cluster, file.read_bytes().decode("utf-8-sig")
+        is_private = is_private_file(file)
     if local_hosts := [host.name for host in cluster.all_hosts if host.connection == "local"]:
         raise Refused(
             f"{', '.join(local_hosts)}: the service has no privileges on this machine, which `local` would need",
@@ -119,7 +122,7 @@ def read_cluster(operator: Account, file: Path, service_environ: Mapping[str, st
         )
     origin = read_origin(name) or Origin(uid=operator.uid, file=file)
     source = ClusterText(text, PathContext(file.parent, environ))
-    return Handover(operator, file, cluster, source, origin, is_new=not find_service_file(name))
+    return Handover(operator, file, cluster, source, origin, is_new=not find_service_file(name), is_private=is_private)
 
 
 def plan_named_paths(handover: Handover, other_paths: set[Path], *, unit_sees_homes: bool) -> None:
@@ -223,9 +226,14 @@ def _install_private_file(path: Path, content: bytes) -> None:
     if path.exists():
         previous = path.read_bytes()
         write_root_file(Path(f"{path}.{hashlib.sha256(previous).hexdigest()[:8]}"), previous, 0o600)
-    staged, service = path.with_name(f".{path.name}.new"), get_service_account()
-    write_root_file(staged, content, 0o600)
-    os.chown(staged, service.uid, service.gid)
+    _write_for_service(path, content, 0o600, get_service_account().uid)
+
+
+def _write_for_service(path: Path, content: bytes, mode: int, uid: int) -> None:
+    """The file has its owner and the service's group before the service sees it."""
+    staged = path.with_name(f".{path.name}.new")
+    write_root_file(staged, content, mode)
+    os.chown(staged, uid, get_service_account().gid)
     staged.replace(path)
     run_system_program("sync", "--file-system", path)
 
@@ -346,14 +354,17 @@ def plan_cluster_file(handover: Handover) -> Iterator[ServiceStep]:
     target = handover.service_file
     if not handover.is_service_file:
         yield ServiceStep(f"record that {handover.file} was {handover.operator.name}'s", partial(_record, handover))
-    if not target.exists() or (
-        target.read_bytes() != handover.service_text and (handover.edits or target != handover.file)
+    is_private = handover.is_private or (target.exists() and is_private_file(target))
+    if (
+        not target.exists()
+        or is_private != is_private_file(target)
+        or (target.read_bytes() != handover.service_text and (handover.edits or target != handover.file))
     ):
         edits = "".join(f"; {'.'.join(map(str, key))}: {value}" for key, value in handover.edits.items())
         previous = f", and keep the present one as {target.name}.previous" if target.exists() else ""
-        yield ServiceStep(
-            f"write {target}{previous}{edits}", partial(_write_cluster_file, target, handover.service_text)
-        )
+        readers = ", which only root and the service can read" if is_private else ""
+        write = partial(_write_cluster_file, target, handover.service_text, 0o640 if is_private else 0o644)
+        yield ServiceStep(f"write {target}{readers}{previous}{edits}", write)
     yield from handover.cleanups
     if not handover.is_service_file:
         yield ServiceStep(f"replace {handover.file} with a link to {target}", partial(_link_cluster_file, handover))
@@ -369,10 +380,10 @@ def _record(handover: Handover) -> None:
     )
 
 
-def _write_cluster_file(file: Path, content: bytes) -> None:
+def _write_cluster_file(file: Path, content: bytes, mode: int) -> None:
     if file.exists():
-        write_root_file(Path(f"{file}.previous"), file.read_bytes())
-    write_root_file(file, content)
+        write_root_file(Path(f"{file}.previous"), file.read_bytes(), mode)
+    _write_for_service(file, content, mode, 0)
 
 
 def _link_cluster_file(handover: Handover) -> None:

@@ -29,6 +29,7 @@ from deployments.service.layout import (
     SERVICE_HOME,
     UNVERIFIED_DIR,
     WORKER_FILE,
+    is_private_file,
     list_service_files,
 )
 from deployments.service.runs import (
@@ -97,6 +98,7 @@ def plan_installation(operator: Account, files: Sequence[Path]) -> ServicePlan:
         *programs.plan_old_program_removal(program),
         *programs.plan_program_copy(program),
         *_plan_account(),
+        *_plan_read_access(),
         *plan_service_key(key),
         *access,
         *(step for handover in handovers for step in handover.preparations),
@@ -167,6 +169,19 @@ def _plan_account() -> Iterator[ServiceStep]:
         has_service_account() and get_service_account().may_access(SERVICE_HOME, os.W_OK) and CLUSTERS_DIR.is_dir()
     ):
         yield ServiceStep(f"create the account {ACCOUNT_NAME}, with the home {SERVICE_HOME}", create)
+
+
+def _plan_read_access() -> Iterator[ServiceStep]:
+    """A private cluster file that was put there by hand is root's, and the service reads it through its group."""
+
+    def grant(file: Path) -> None:
+        os.chown(file, 0, get_service_account().gid)
+        file.chmod(0o640)
+        run_system_program("sync", file)
+
+    for file in filter(Path.exists, list_service_files()):
+        if is_private_file(file) and not file.is_symlink() and not get_service_account().may_access(file, os.R_OK):
+            yield ServiceStep(f"let the group {ACCOUNT_NAME} read {file}", partial(grant, file))
 
 
 def _plan_stop() -> Iterator[ServiceStep]:

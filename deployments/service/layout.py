@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import pwd
+import stat
 from pathlib import Path
 
 ACCOUNT_NAME = "etcd-flows"
@@ -60,6 +61,11 @@ def find_foreign_link(path: Path, uid: int) -> Path | None:
 def is_service_file(file: Path) -> bool:
     """Whether a path is one of the service's cluster files, or a link to one."""
     return CLUSTERS_DIR in (file.absolute().parent, Path(os.path.realpath(file)).parent)
+
+
+def is_private_file(file: Path) -> bool:
+    """Whether a file's mode keeps other users from reading it."""
+    return not file.stat().st_mode & stat.S_IROTH
 
 
 def find_service_file(name: str) -> Path | None:

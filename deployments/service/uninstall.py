@@ -25,6 +25,7 @@ from deployments.service.layout import (
     PROGRAMS_DIR,
     SERVICE_HOME,
     find_service_file,
+    is_private_file,
 )
 from deployments.service.origin import Origin, origin_path, read_origin
 from deployments.service.program import is_own_command_link, remove_program
@@ -93,7 +94,9 @@ def _return_file(name: str, origin: Origin, user: Account) -> None:
         )
         originals = {edit.key: edit.original for edit in origin.edits if source.get_yaml(edit.key) == edit.edited}
         content = source.replace_values(originals).encode()
-        choose_writer(user, origin.file.parent).write_file(origin.file, content, 0o644)
+        choose_writer(user, origin.file.parent).write_file(
+            origin.file, content, 0o600 if is_private_file(file) else 0o644
+        )
     rename_durably(file, file.with_name(f"{file.name}.uninstalled"))
 
 

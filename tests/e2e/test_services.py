@@ -63,6 +63,7 @@ def test_a_new_user_gets_encrypted_backups_and_a_test_message_also_after_a_kill(
     machine.run(
         "echo 'receivers: [{name: oncall, webhook: {secret_url: env:HOOK}}]' >>prod-a.yaml; cp prod-a.yaml first"
     )
+    machine.run("chmod 600 prod-a.yaml")
     assert "needs HOOK" in machine.run("etcd-flows service install prod-a", code=2)
     install = f"HOOK={site.sink.url.rstrip('/')}/hook etcd-flows service install prod-a"
     assert "nothing was changed" in machine.run(f"{install} --plan")
@@ -90,7 +91,23 @@ def test_the_service_is_confined_and_has_nothing_that_a_user_can_write(site: Sit
     journal = host.exec("journalctl -b --no-pager")
     assert password not in journal, "whoever may read the journal is not meant to have it"
     assert f"HOOK={site.sink.url}" not in journal, "sudo logs the variables that it passes on"
+    assert host.exec(f"stat -c '%U:%G %a' {FILE}").strip() == "root:etcd-flows 640", "the user's file was private"
     assert host.read(f"{HOME}/.ssh/id_ed25519") != machine.run("cat .ssh/id_ed25519")
+
+
+@pytest.mark.parametrize("home_mode", ["755", "700"])
+def test_doctor_rejects_backups_in_a_home_and_advises_no_chown(site: Site, home_mode: str) -> None:
+    machine, host = site.machine, site.machine.host
+    content, hidden = host.read(FILE), "/home/ubuntu/shared"
+    machine.run(f"mkdir -p -m 777 {hidden}; chmod {home_mode} .")
+    host.exec(f"sed -i 's|directory: .*backups|directory: {hidden}|' {FILE}")
+    try:
+        output = " ".join(machine.run("etcd-flows doctor prod-a", code=1).split())
+    finally:
+        host.exec(f"cat >{FILE}", stdin=content)
+    assert f"scheduled runs can't see {hidden}" in output
+    assert "service install prod-a" in output
+    assert "chown" not in output
 
 
 def test_the_users_commands_have_the_services_state_and_the_users_files(site: Site) -> None:
@@ -103,10 +120,11 @@ def test_the_users_commands_have_the_services_state_and_the_users_files(site: Si
     assert machine.host.exec(f"find {HOME} /var/tmp -name 'snapshot.db' -o -name 'billing*'") == ""
     assert len(machine.snapshot_ids(STORE)) == 3
 
-    machine.run("""sed -i 's|"H H/6 |"* * |' prod-a.yaml""")  # this replaces the link
+    machine.run("""sudo sed 's|"H H/6 |"* * |' prod-a.yaml >new && mv new prod-a.yaml""")
     assert "service install prod-a.yaml" in machine.run("etcd-flows check-cluster prod-a", code=3)
     machine.run_documented_commands("install")
     assert '"* * * * *"' in machine.host.read(FILE)
+    assert machine.host.exec(f"stat -c %a {FILE} {FILE}.previous").split() == ["640", "640"]
 
 
 def test_backups_are_scheduled_after_a_power_cut(site: Site) -> None:
@@ -128,5 +146,6 @@ def test_uninstalling_returns_the_cluster_to_its_user(site: Site) -> None:
     assert host.exec("find /etc/systemd /opt /usr/local -name 'etcd-flows*'").split() == ["/opt/etcd-flows"]
     assert "etcd-flows@" not in site.member.read("/home/ubuntu/.ssh/authorized_keys")
     assert machine.run("cat prod-a.yaml") == machine.run("cat first").replace('"H H/6 ', '"* * ')
+    assert machine.run("stat -c '%U %a' prod-a.yaml").strip() == "ubuntu 600"
     assert before[0] in machine.snapshot_ids("/home/ubuntu/backups")
     machine.run("etcd-flows restore-drill prod-a && etcd-flows client-certificate prod-a shop")
