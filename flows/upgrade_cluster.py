@@ -25,6 +25,7 @@ from tasks.data.cluster.locking import cluster_lock
 from tasks.data.cluster.needs import check_needs
 from tasks.data.cluster.safety_snapshot import plan_final_backup
 from tasks.data.cluster.state import ClusterState
+from tasks.machines.install.host_steps import describe_outdated_file
 from tasks.machines.plans.model import Phase, Plan, Stage, make_plan
 from tasks.machines.plans.render import publish_plan
 from tasks.operations.shared_steps.phases import plan_hash_comparison
@@ -86,11 +87,12 @@ def plan_upgrade(state: ClusterState, accept: Collection[str] = ()) -> Plan:
             plan_remaining=lambda _: _plan_rest(verify_members_unchanged(state), accept),
         )
         stages = [plan_version_stage(state, change, accept, is_last=change is changes[-1]) for change in changes]
+        outdated = describe_outdated_file(cluster, state.facts)
         return make_plan(
             FLOW,
             cluster.name,
             [rehearsal, *stages, plan_final_backup(state, "the upgrade")],
-            upgrade_notes(changes),
+            [*filter(None, [outdated]), *upgrade_notes(changes)],
         )
 
     repair = Stage(

@@ -23,7 +23,11 @@ from tasks.machines.install.actions import EnsureSystemUser, StartMember, WaitUn
 from tasks.machines.install.binaries import exec_permission_errors, with_member_version
 from tasks.machines.install.config import member_config_paths, render_config_files
 from tasks.machines.install.identity import choose_second_cluster_prefix, same_machine_errors
-from tasks.machines.install.replaced_settings import render_replaced_settings, replaced_settings_path
+from tasks.machines.install.replaced_settings import (
+    describe_reverted_settings,
+    render_replaced_settings,
+    replaced_settings_path,
+)
 from tasks.machines.install.static_pod_checks import static_pod_errors
 from tasks.machines.install.unmanaged import (
     is_setting_true,
@@ -202,6 +206,16 @@ def plan_write_config(cluster: Cluster, host: Host, facts: HostFacts, *, replace
     if record := render_replaced_settings(host, facts, changed_files):
         changed_files = (record, *changed_files)  # first: afterwards, nothing shows the previous values
     return Step(host.name, "config", summary, WriteConfig(missing_dirs, changed_files), reason, changes)
+
+
+def describe_outdated_file(cluster: Cluster, facts: Mapping[str, HostFacts], *, replaces_data: bool = False) -> str:
+    """Say which of the cluster file's settings any of these hosts has left behind; empty if there are none.
+
+    For ``replaces_data``, see :func:`plan_write_config`.
+    """
+    hosts = cluster.with_only_hosts(facts).hosts
+    steps = (plan_write_config(cluster, host, facts[host.name], replaces_data=replaces_data) for host in hosts)
+    return describe_reverted_settings(cluster, facts, steps)
 
 
 def desired_config_files(cluster: Cluster, host: Host, facts: HostFacts) -> tuple[FileWrite, ...]:

@@ -8,13 +8,15 @@ settings have never changed has no record.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from tasks.base.config.cluster import Host
+from tasks.base.config.cluster import Cluster, Host
 from tasks.machines.hosts.env_file import parse_env_file
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.hosts.kinds import get_host_kind
+from tasks.machines.install.actions import WriteConfig
+from tasks.machines.plans.model import Step
 from tasks.machines.ssh.shell import FileWrite
 
 #: What the cluster file sets in the unit. Its other lines change with the releases of etcd-flows.
@@ -38,8 +40,20 @@ def replaced_settings_path(host: Host) -> str:
     return f"{host.paths.record_dir}/replaced-settings"
 
 
-def list_reverted_settings(host: Host, facts: HostFacts, files: Iterable[FileWrite]) -> list[SettingChange]:
-    """Return the settings that these configuration files would return to an earlier value."""
+def describe_reverted_settings(cluster: Cluster, facts: Mapping[str, HostFacts], steps: Iterable[Step | None]) -> str:
+    """Say which settings these steps would return to values that the hosts had before; empty if there are none."""
+    changes = [
+        str(change)
+        for step in steps
+        if step and isinstance(step.action, WriteConfig)
+        for change in _list_reverted_settings(cluster.host(step.host), facts[step.host], step.action.files)
+    ]
+    if not changes:
+        return ""
+    return f"the cluster file may be outdated: it goes back to earlier settings ({'; '.join(dict.fromkeys(changes))})"
+
+
+def _list_reverted_settings(host: Host, facts: HostFacts, files: Iterable[FileWrite]) -> list[SettingChange]:
     changes = _list_changes(host, facts, files)
     return [change for change in changes if _hash_setting(change.name, change.desired) in _read_record(host, facts)]
 

@@ -23,8 +23,7 @@ from tasks.health.advice.evidence import Evidence
 from tasks.health.advice.live import diagnose_cluster, find_lock_owner
 from tasks.health.advice.newest_backup import find_newest_backup
 from tasks.health.preflight import check_preflight_passed, log_preflight_findings, run_preflight_checks
-from tasks.machines.install.actions import WriteConfig
-from tasks.machines.install.replaced_settings import list_reverted_settings
+from tasks.machines.install.replaced_settings import describe_reverted_settings
 from tasks.machines.pki.authority import load_ca_without_key
 from tasks.machines.plans.model import Plan
 from tasks.machines.timelines import rules
@@ -163,7 +162,7 @@ def check_metrics_are_safe(state: ClusterState) -> None:
 def list_risks(state: ClusterState, plan: Plan, users: UserPlan) -> list[Refused]:
     """Return the reasons to refuse a plan that is not confirmed."""
     risks, confirm = list[Refused](), Options("--confirm", state.cluster.name)
-    if reverted := describe_reverted_settings(state, plan):
+    if reverted := describe_reverted_settings(state.cluster, state.facts, plan.steps):
         remedy = Message("get the current cluster file; or, to go back to these settings, run again with ", confirm)
         risks.append(Refused(reverted, remedy=remedy))
     if users.lockouts:
@@ -171,19 +170,6 @@ def list_risks(state: ClusterState, plan: Plan, users: UserPlan) -> list[Refused
         remedy = Message("see who is affected (", Options("--plan"), "), then run again with ", confirm)
         risks.append(Refused(f"clients may lose access: this run would {steps}", remedy=remedy))
     return risks
-
-
-def describe_reverted_settings(state: ClusterState, plan: Plan) -> str:
-    """Say which settings the plan would return to values that the hosts had before; empty if there are none."""
-    changes = [
-        str(change)
-        for step in plan.steps
-        if isinstance(step.action, WriteConfig)
-        for change in list_reverted_settings(state.cluster.host(step.host), state.facts[step.host], step.action.files)
-    ]
-    if not changes:
-        return ""
-    return f"the cluster file may be outdated: it goes back to earlier settings ({'; '.join(dict.fromkeys(changes))})"
 
 
 def note_kept_version(plan: Plan, state: ClusterState, file_version: str, *, plan_only: bool) -> Plan:

@@ -1,4 +1,4 @@
-"""An outdated cluster file does not undo changes of the settings without a confirmation."""
+"""An outdated cluster file does not undo changes of the settings without a confirmation, or a plan that names them."""
 
 from __future__ import annotations
 
@@ -10,11 +10,21 @@ import pytest
 
 from flows.bootstrap_cluster import confirm_risks
 from flows.declarations.clusters import BootstrapCluster
+from flows.disaster_restore import plan_restore
+from flows.upgrade_cluster import plan_upgrade
+from tasks.base.output.plain import format_plain
+from tasks.data.cluster.state import ClusterState
 from tasks.errors import Refused
 from tasks.machines.install.host_steps import plan_config_rollback
+from tasks.machines.install.replaced_settings import replaced_settings_path
 from tasks.machines.plans.model import Plan
+from tasks.machines.plans.render import render_plan_opening
 from tests.support.hosts.simulation import SimulatedHosts
 from tests.support.members.bootstrap_plans import apply_bootstrap, new_hosts
+from tests.support.members.join_plans import plan_join_of
+from tests.support.members.member_facts import make_cluster_state
+from tests.support.members.versions import make_state_with_versions
+from tests.support.restore.restores import make_restore, make_state
 
 __all__ = ["new_hosts"]
 
@@ -93,3 +103,37 @@ def test_edits_on_a_host_are_corrected_unasked_also_after_a_change_was_rolled_ba
         hosts.put(host, file.path, edited.encode(), file.mode, file.owner, file.group)
         team.apply({})
         assert hosts.facts[host.name].file(file.path).content == file.content
+
+
+def with_larger_quota(team: Team, state: ClusterState, *, is_file_current: bool) -> ClusterState:
+    """Give the hosts that have etcd the settings and the record that they get when the team raises the quota."""
+    team.apply(LARGER)
+    facts = dict(state.facts)
+    for host in state.cluster.with_only_hosts(facts).hosts:
+        if facts[host.name].etcd_version:
+            paths = (host.paths.env_file, replaced_settings_path(host))
+            files = {path: team.hosts.facts[host.name].file(path) for path in paths}
+            facts[host.name] = replace(facts[host.name], files={**facts[host.name].files, **files})
+    etcd = state.cluster.etcd.replace(**LARGER) if is_file_current else state.cluster.etcd
+    return replace(state, cluster=replace(state.cluster, etcd=etcd), facts=facts)
+
+
+@pytest.mark.parametrize("is_file_current", [False, True])
+@pytest.mark.parametrize(
+    ("state", "plan"),
+    [
+        (make_state("runs", "runs", "runs"), lambda state: plan_restore(make_restore(state))),
+        (make_state("emptied", "emptied", "off"), lambda state: plan_restore(make_restore(state))),
+        (make_cluster_state("runs", "runs", "emptied"), lambda state: plan_join_of(state, "etcd-03")),
+        (make_cluster_state("runs", "runs", "new"), lambda state: plan_join_of(state, "etcd-03")),
+        (make_state_with_versions("3.7.4", "3.6.17", "3.6.17", "3.6.17"), plan_upgrade),
+    ],
+    ids=["restore", "restore with a lost host", "replacement", "replacement of a reinstalled host", "upgrade"],
+)
+def test_other_flows_open_their_plan_with_the_settings_that_go_back(
+    team: Team, state: ClusterState, plan: Callable[[ClusterState], Plan], *, is_file_current: bool
+) -> None:
+    state = with_larger_quota(team, state, is_file_current=is_file_current)
+    opening = format_plain(render_plan_opening(plan(state)))
+    assert ("may be outdated" in opening) != is_file_current
+    assert (f"(ETCD_QUOTA_BACKEND_BYTES: {10 << 30} -> " in opening) != is_file_current
