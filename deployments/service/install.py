@@ -52,6 +52,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.config.load import ClusterFileError, load_cluster, parse_cluster
 from tasks.base.config.values import PathContext
 from tasks.base.local.durable import remove_durably
+from tasks.base.messages import Command, Message, Wording
 from tasks.errors import Refused, raise_if_errors
 
 _UI_ADDRESS = ("127.0.0.1", 4200)
@@ -61,7 +62,7 @@ class ServicePlan(NamedTuple):
     """Steps in order, and what the operator should know about them."""
 
     steps: list[ServiceStep]
-    notes: list[str]
+    notes: Sequence[Wording]
 
 
 def plan_installation(operator: Account, files: Sequence[Path]) -> ServicePlan:
@@ -74,7 +75,7 @@ def plan_installation(operator: Account, files: Sequence[Path]) -> ServicePlan:
     program, unit, key = programs.inspect_program(), choose_unit(), read_service_key()
     environ, variables = read_service_environment(), dict[str, str]()
     clusters, named_paths = _read_service_clusters(environ)
-    handovers, access, notes = list[Handover](), list[ServiceStep](), list[str]()
+    handovers, access, notes = list[Handover](), list[ServiceStep](), list[Wording]()
     for file in files:
         check_cluster_file_name(file)
         handover = read_cluster(operator, file, environ | variables)
@@ -87,6 +88,7 @@ def plan_installation(operator: Account, files: Sequence[Path]) -> ServicePlan:
         handovers.append(handover)
         access += access_plan.steps
         notes += access_plan.notes
+    notes += _describe_files_without_backups(clusters)
 
     while_stopped = [
         *(() if program.is_current else plan_database_copy()),
@@ -121,7 +123,8 @@ def _check_settings_are_roots() -> None:
     if names := shlex.join(str(path) for path in paths if path.stat().st_uid or path.stat().st_mode & 0o022):
         raise Refused(
             f"users other than root can change the service's settings: {names}",
-            remedy=f"review them, and run: sudo chown root {names} && sudo chmod go-w {names}",
+            remedy=f"review them, make them root's, and run this again: "
+            f"sudo chown root {names} && sudo chmod go-w {names}",
         )
 
 
@@ -133,6 +136,14 @@ def _read_service_clusters(environ: Mapping[str, str]) -> tuple[dict[str, Cluste
             clusters[file.stem] = load_cluster(file, environ).cluster
             named_paths[file.stem] = _list_named_paths(file.read_bytes(), environ)
     return clusters, named_paths
+
+
+def _describe_files_without_backups(clusters: Mapping[str, Cluster]) -> Iterator[Message]:
+    """A new version may refuse what the previous one has accepted, and an upgrade tries only one cluster."""
+    for file in list_service_files():
+        if file.stem not in clusters or clusters[file.stem].snapshots.stores_without_encryption_choice:
+            validate = Command("validate", cluster=str(file))
+            yield Message(f"the backups of {file.stem} fail until you correct its file; to see why: ", validate)
 
 
 def _list_named_paths(content: bytes, environ: Mapping[str, str]) -> set[Path]:

@@ -1,4 +1,4 @@
-"""The command line of release 0.1.0, taken from this repository's history, to write what later releases must read."""
+"""Earlier releases, taken from this repository's history, to write what later releases must read."""
 
 from __future__ import annotations
 
@@ -11,18 +11,29 @@ import pytest
 from tests.support.cli.cluster_cli import ROOT, ClusterCli
 from tests.support.skips import NOT_RUN
 
-FIRST_RELEASE_COMMIT = "f908d33c"
+_RELEASE_COMMITS = {"0.1.0": "f908d33c", "0.2.0": "808fa645"}
+
+
+def extract_release(version: str, directory: Path, *paths: str) -> Path:
+    """Write a release's files to a directory, and return it; the test is not run if Git lacks that commit.
+
+    Args:
+        paths: Only these; by default, all.
+    """
+    commit = _RELEASE_COMMITS[version]
+    argv = ["git", "-c", f"safe.directory={ROOT}", "archive", commit, *paths]
+    result = subprocess.run(argv, cwd=ROOT, capture_output=True, check=False)
+    if result.returncode:
+        pytest.skip(f"{NOT_RUN}this checkout lacks the commit of {version}, {commit}")
+    subprocess.run(["tar", "-x"], cwd=directory, input=result.stdout, check=True)
+    return directory
 
 
 def switch_to_first_release(product: ClusterCli, directory: Path) -> ClusterCli:
-    """Return the same operator with the code of 0.1.0; the test is not run if Git lacks that commit.
+    """Return the same operator with the code of 0.1.0.
 
     Args:
         directory: An empty one, for the code.
     """
-    argv = ["git", "-c", f"safe.directory={ROOT}", "archive", FIRST_RELEASE_COMMIT, "flows", "tasks", "deployments"]
-    result = subprocess.run(argv, cwd=ROOT, capture_output=True, check=False)
-    if result.returncode:
-        pytest.skip(f"{NOT_RUN}this checkout lacks the commit of 0.1.0, {FIRST_RELEASE_COMMIT}")
-    subprocess.run(["tar", "-x"], cwd=directory, input=result.stdout, check=True)
+    extract_release("0.1.0", directory, "flows", "tasks", "deployments")
     return replace(product, environ=product.environ | {"PYTHONPATH": str(directory)}, forked=False)

@@ -20,7 +20,6 @@ from tests.lab.hosts import LabHost
 from tests.lab.system import run
 from tests.support.ci.wheel import ROOT
 
-OPERATIONS = (ROOT / "docs/operations.md").read_text()
 PACKAGES = ("python3-venv",)
 HOME = "/var/lib/etcd-flows-operator"
 _LENT = "/srv/packages"
@@ -30,9 +29,14 @@ _BASE = Path(sys.base_prefix)
 _MIRROR = "/srv/etcd"
 
 
-def documented_commands(mark: str) -> list[str]:
-    """Return the commands in the block after ``<!-- on a host: MARK -->``, except ``pip install``."""
-    block = re.search(rf"<!-- on a host: {mark} -->\n```console\n(.*?)```", OPERATIONS, re.DOTALL)
+def documented_commands(mark: str, source: Path = ROOT) -> list[str]:
+    """Return the commands in the block after ``<!-- on a host: MARK -->``, except ``pip install``.
+
+    Args:
+        source: The checkout with the manual.
+    """
+    manual = (source / "docs/operations.md").read_text()
+    block = re.search(rf"<!-- on a host: {mark} -->\n```console\n(.*?)```", manual, re.DOTALL)
     assert block, f"docs/operations.md has no block {mark!r}"
     lines = [re.sub(r"\s+#\s.*", "", line[2:]) for line in block[1].splitlines() if line.startswith(("# ", "$ "))]
     return [line for line in lines if "pip install" not in line]
@@ -54,11 +58,12 @@ class OperatorHost:
         """The directory of a virtual environment."""
         return f"/opt/{name}" if self.user == "root" else f"{self.home}/venvs/{name}"
 
-    def install(self, wheel: Path, mirror: Path, packages: Path | None = None) -> None:
+    def install(self, wheel: Path, mirror: Path, packages: Path | None = None, source: Path = ROOT) -> None:
         """Install the wheel into a virtual environment, and mount the release mirror.
 
         Args:
             packages: A directory of packages that take precedence over the tests' own.
+            source: The checkout that the wheel was built from.
         """
         self.host.share_directory(Path(sysconfig.get_path("purelib")), _LENT)
         self.host.share_directory(mirror, _MIRROR)
@@ -69,9 +74,9 @@ class OperatorHost:
             # In case Python links a shared libpython.
             self.host.write("/etc/ld.so.conf.d/lent.conf", f"{_PYTHON}/lib\n")
             self.host.exec("ldconfig")
-        self.check_out(wheel, "etcd-flows", *([_OTHERS] if packages else []))
+        self.check_out(wheel, "etcd-flows", *([_OTHERS] if packages else []), source=source)
 
-    def check_out(self, wheel: Path, name: str, *first: str) -> None:
+    def check_out(self, wheel: Path, name: str, *first: str, source: Path = ROOT) -> None:
         """Create a checkout in the user's home, and its virtual environment, both with this name."""
         prefix = "/usr" if Path("/usr") == _BASE else _PYTHON  # the hosts run the same Debian release as this machine
         environment = self.environment(name)
@@ -82,7 +87,7 @@ class OperatorHost:
         self.host.write(f"{environment}/bin/prefect", f"#!{environment}/bin/python\n{program}", 0o755)
         checkout = self.host.root / self.home.lstrip("/") / name
         checkout.mkdir()
-        run("cp", "-r", ROOT / "docs", wheel, checkout)
+        run("cp", "-r", source / "docs", wheel, checkout)
         # The lent packages include the tests' editable installation, which may have the wheel's version.
         self.run(f"pip install --no-index --no-deps --ignore-installed {name}/*.whl", checkout=name)
 
