@@ -14,7 +14,6 @@ import click
 from click.shell_completion import CompletionItem
 
 from deployments.cli.suggestions import suggest_option
-from deployments.service.switch import switch_to_service
 from flows.declarations import FLOWS
 from flows.declarations.options import FlowOption, FlowOptions
 from tasks.base.config.paths import is_url
@@ -56,6 +55,8 @@ class CommandWithExamples(click.Command):
 
     def invoke(self, ctx: click.Context) -> NoReturn:
         """Run the command's function, and exit with the code that it returns; 0 for None."""
+        from deployments.service.switch import switch_to_service  # only after the check that this system is Linux
+
         with print_failures(as_json=ctx.params.get("as_json", False)):
             self._refuse_urls_as_paths(ctx)
             switch_to_service(ctx)

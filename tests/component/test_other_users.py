@@ -219,7 +219,7 @@ def test_serve_gives_other_users_neither_its_port_nor_its_files_and_runs_none_of
         assert not marker.exists()
         directory = tmp_path / "etcd-flows.server"
         # Prefect's worker imports from its working directory when it loads a flow.
-        _server, worker = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
+        _server, worker, _watcher = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
         worker_cwd = Path(f"/proc/{worker}/cwd")
         wait_until("the worker has left that directory", lambda: worker_cwd.samefile(directory), 120)
         assert not marker.exists()

@@ -180,7 +180,7 @@ def test_the_documented_server_backs_up_and_restores_through_the_api(newcomer: T
     etcdctl(hosts[0], "put greeting changed")
     repeated = restore.replace('"latest"', f'"{snapshot}"')
     refusal = automation.run_commands(f"({repeated}) || echo exit code $?")
-    for text in ("NOT CONFIRMED", "clients have written since", "again=true", "exit code 1"):
+    for text in ("NOT CONFIRMED", "clients have written since", "Again: on", "exit code 1"):
         assert text in refusal
     assert "restored" in automation.run_commands(repeated.replace('"confirm"', '"again": true, "confirm"'))
     assert etcdctl(hosts[1], "get greeting --print-value-only").strip() == "hello"

@@ -19,7 +19,7 @@ def test_the_parameter_in_the_refusal_restores_the_data_and_deletes_nothing(depl
     stored = {path for path in (members.root / "backups").rglob("*") if path.is_file()}
 
     refusal = deployed.wait_for_state(deployed.create_run(snapshot="latest", plan_only=True), "FAILED")
-    signer = re.search(r'trust_signers=\["(ed25519:[^"]+)"\]', refusal)
+    signer = re.search(r"Trust signers: (ed25519:[\w+/=]+)", refusal)
     assert signer, refusal
 
     run = deployed.create_run(snapshot="latest", trust_signers=[signer[1]])
