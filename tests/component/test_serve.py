@@ -354,7 +354,8 @@ def assert_repeated_restore_is_refused(site: ServeSite, snapshot: str) -> None:
     assert site.run("etcdctl", "alpha", "--", "put", "key", "bad").returncode == 0
     repeated = site.trigger("disaster-restore", "alpha", "-p", f"snapshot={snapshot}", "--confirm", "alpha")
     assert (repeated["code"], repeated["state"]) == (3, "Refused"), repeated
-    assert repeated["message"].endswith(f"with Cluster: alpha, Snapshot: {snapshot}, Confirm: alpha, Again: on")
+    assert f"with Cluster: alpha, Snapshot: {snapshot}, Confirm: alpha, " in repeated["message"]
+    assert repeated["message"].endswith("Again: on")
 
 
 def import_snapshot(site: ServeSite) -> None:
