@@ -18,9 +18,12 @@ from flows.declarations.clusters import CheckCluster
 from flows.reports.checks import CheckReport
 from flows.runtime.check_results import publish_check_failure, publish_health, publish_member_metrics
 from flows.runtime.cluster_flow import cluster_flow
-from flows.runtime.inspection import inspect_health, judge_cluster
+from flows.runtime.inspection import inspect_health, judge_cluster, list_checks
 from flows.runtime.repair import prepare_repair
 from tasks.base.config.cluster import Cluster
+
+# Some checks import other flows. Loaded now, those get the same form as this one; later, they would import Prefect.
+list_checks()
 
 
 @cluster_flow(CheckCluster)

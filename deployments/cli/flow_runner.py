@@ -50,7 +50,7 @@ def run_flow_command(
         cluster = load_cluster(cluster_name).cluster
         with show_progress(verbose=verbose, quiet=as_json) as progress:
             api = _find_responding_api(verbose)
-            flow = _end_with_error_on_signals(_import_flow(module_name), has_started)
+            flow = _end_with_error_on_signals(import_flow(module_name), has_started)
             options = flow.options_class.from_parameters(parameters)
             if api:
                 flow.check_input(cluster, options)
@@ -94,7 +94,7 @@ def _describe_signal_outside_flow(cluster_name: str, has_started: bool) -> EtcdF
     return EtcdFlowsError("interrupted", state="the run has ended, but its result is unknown", remedy=remedy)
 
 
-def _import_flow(module_name: str) -> DirectFlow[Any, Report]:
+def import_flow(module_name: str) -> DirectFlow[Any, Report]:
     """Import a flow without Prefect. Modules are never garbage, so the collector does not search them for any."""
     gc.disable()
     try:

@@ -98,12 +98,14 @@ def test_a_typo_in_a_restore_is_no_run(server: PrefectServer, tmp_path: Path, wo
     assert httpx.post(f"{server.url}/flow_runs/filter", json=query, timeout=60).json() == []
 
 
-def test_frequent_flows_import_no_slow_library_before_they_need_it() -> None:
+def test_frequent_flows_and_their_checks_import_no_slow_library_before_they_need_it() -> None:
     script = """
 import sys
 from flows.runtime.cluster_flow import import_without_prefect
 for name in sys.argv[1:]:
     import_without_prefect(name)
+from flows.runtime.inspection import list_checks
+list_checks()
 print(*sys.modules)
 """
     flows = ["bootstrap_cluster", "check_cluster", "snapshot_backup", "disaster_restore"]

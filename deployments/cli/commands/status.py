@@ -12,6 +12,7 @@ from pathlib import Path
 
 import click
 
+from deployments.cli import flow_runner
 from deployments.cli.cluster_files import discover_cluster_files, use_cluster_file
 from deployments.cli.command_builder import CommandWithExamples, json_option
 from deployments.cli.output import print_report
@@ -166,6 +167,7 @@ def run_status(cluster_names: Sequence[str], *, watch: bool, as_json: bool) -> i
     SSH, it shows what the client ports and the stores tell.
     """
     cluster_names = cluster_names or _list_all_clusters()
+    flow_runner.import_flow("check_cluster")  # loads its checks without Prefect
     while True:
         with ThreadPoolExecutor(min(32, len(cluster_names))) as pool:
             report = StatusReport(clusters=list(pool.map(read_cluster_status, cluster_names)))

@@ -50,8 +50,8 @@ def main() -> None:
     from deployments.cli import main as cli
     from deployments.cli.library_output import silence_libraries
 
-    import_flow = flow_runner._import_flow
-    setattr(flow_runner, "_import_flow", watched)  # noqa: B010 - mypy refuses an assignment
+    import_flow = flow_runner.import_flow
+    setattr(flow_runner, "import_flow", watched)  # noqa: B010 - mypy refuses an assignment
     atexit.register(note, "clock", "result")
     with subscribe_to_progress(listen):
         silence_libraries()

@@ -51,7 +51,7 @@ def invoke(words: Sequence[str], answers: str | None = None) -> Result:
     from deployments.cli.main import main
 
     # The command line's own import would leave later tests of this process without that module's Prefect flow.
-    with mock.patch("deployments.cli.flow_runner._import_flow", _import_with_prefect):
+    with mock.patch("deployments.cli.flow_runner.import_flow", _import_with_prefect):
         return CliRunner().invoke(main, words, input=answers, prog_name="etcd-flows")
 
 
