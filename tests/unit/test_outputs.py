@@ -42,6 +42,12 @@ def test_every_command_with_json_output_has_a_schema() -> None:
     assert sorted(with_json(main)) == sorted(output_schema_names())
 
 
+def test_docstrings_describe_the_fields_of_reports_and_of_their_dataclasses() -> None:
+    definitions = build_output_schema("status")["$defs"]
+    assert definitions["ClusterStatus"]["properties"]["backup_seconds"]["description"] == "Age of the newest backup."
+    assert definitions["Promise"]["properties"]["evidence"]["description"].startswith("What shows it")
+
+
 @pytest.mark.parametrize("name", output_schema_names())
 def test_each_schema_accepts_errors_but_not_any_document(name: str) -> None:
     schema = build_output_schema(name)

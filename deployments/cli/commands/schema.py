@@ -6,12 +6,19 @@ versions may add keys. stdout contains only the document; progress and warnings 
 
 from __future__ import annotations
 
+import ast
+import inspect
 import json
 import pkgutil
+from collections.abc import Iterator, Mapping
+from itertools import pairwise
+from textwrap import dedent
 from typing import Any, get_args, get_type_hints
 
 import click
-from pydantic.json_schema import models_json_schema
+from pydantic import BaseModel
+from pydantic.json_schema import GenerateJsonSchema, models_json_schema
+from pydantic_core import core_schema
 
 from deployments.cli.command_builder import (
     CommandWithExamples,
@@ -89,7 +96,9 @@ def build_output_schema(name: str) -> JsonSchema:
         name: One of :func:`output_schema_names`.
     """
     report_classes: list[type[Report]] = [*_find_report_classes(name), ErrorReport]
-    references, schema = models_json_schema([(report_class, "serialization") for report_class in report_classes])
+    references, schema = models_json_schema(
+        [(report_class, "serialization") for report_class in report_classes], schema_generator=_DescribingGenerator
+    )
     for report_class in report_classes:
         definition = schema["$defs"][references[report_class, "serialization"]["$ref"].rpartition("/")[2]]
         ok = {"const": False} if report_class is ErrorReport else _OK
@@ -102,6 +111,40 @@ def build_output_schema(name: str) -> JsonSchema:
         "anyOf": list(references.values()),
         **schema,
     }
+
+
+class _DescribingGenerator(GenerateJsonSchema):
+    """Describes each field with the docstring below it.
+
+    With pydantic's ``use_attribute_docstrings``, each command would parse the source of all reports that it imports.
+    """
+
+    def model_schema(self, schema: core_schema.ModelSchema) -> JsonSchema:
+        """Describe a report, or a part of one."""
+        keys = {name: field.serialization_alias or name for name, field in schema["cls"].model_fields.items()}
+        return _add_descriptions(super().model_schema(schema), schema["cls"], keys)
+
+    def dataclass_schema(self, schema: core_schema.DataclassSchema) -> JsonSchema:
+        """Describe a dataclass in a report."""
+        return _add_descriptions(super().dataclass_schema(schema), schema["cls"], {})
+
+
+def _add_descriptions(schema: JsonSchema, described: type, keys_by_field: Mapping[str, str]) -> JsonSchema:
+    for owner in reversed(described.__mro__):
+        for name, text in _read_field_docstrings(owner):
+            if (key := keys_by_field.get(name, name)) in schema["properties"]:
+                schema["properties"][key]["description"] = text
+    return schema
+
+
+def _read_field_docstrings(owner: type) -> Iterator[tuple[str, str]]:
+    """Yield the name and the docstring of each field that has one in the body of this class."""
+    if owner is BaseModel or not inspect.get_annotations(owner):
+        return
+    for statements in pairwise(ast.iter_child_nodes(ast.parse(dedent(inspect.getsource(owner))).body[0])):
+        match statements:
+            case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(text))):
+                yield name, inspect.cleandoc(text)
 
 
 def _find_report_classes(name: str) -> list[type[Report]]:

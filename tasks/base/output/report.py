@@ -26,11 +26,10 @@ Seconds = Annotated[float, PlainSerializer(lambda seconds: round(seconds, 3), re
 
 
 class ReportPart(BaseModel):
-    """An object in a report's JSON. The docstring below a field is its description in the schema."""
+    """An object in a report's JSON. The docstring below a field is its description in ``etcd-flows schema``."""
 
     model_config = ConfigDict(
         frozen=True,
-        use_attribute_docstrings=True,
         json_schema_serialization_defaults_required=True,  # the output has every key
         serialize_by_alias=True,  # for keys that are keywords of Python
         defer_build=True,  # a command creates only a few of the models that it imports

@@ -23,7 +23,6 @@ from tests.support.prefect.recording_run import RecordingRun
 
 class SampleReport(Report):
     seconds: Seconds
-    """How long it took."""
     note: str | None = None
     secret: RenderOnly[object]
 
@@ -43,7 +42,6 @@ def test_json_and_schema_have_all_fields_but_those_for_rendering() -> None:
     assert REPORT.to_json() == {"ok": True, "seconds": 1.235, "note": None}
     schema = SampleReport.model_json_schema(mode="serialization")
     assert schema["required"] == [*schema["properties"]] == ["seconds", "note"]
-    assert schema["properties"]["seconds"]["description"] == "How long it took."
 
 
 def test_text_leaves_out_empty_blocks() -> None:
