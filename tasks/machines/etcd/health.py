@@ -86,6 +86,8 @@ _SLOW_WATCHERS_METRIC = "etcd_debugging_mvcc_slow_watcher_total"
 _APPLIED_REQUESTS_METRIC = "etcd_server_apply_duration_seconds_count"
 _SNAPSHOT_METRICS = ("etcd_network_snapshot_receive_inflights_total", "etcd_server_snapshot_apply_in_progress_total")
 _COMPACTION_LABELS = {"op": "Compaction", "success": "true"}
+#: Most lines are these, and parsing them takes longer than the request.
+_UNUSED_LINE_PREFIXES = ("# HELP ", "grpc_", "go_")
 #: Minimum number of values in a histogram: a busy minute must not decide.
 MIN_HISTOGRAM_SAMPLES = 1000
 
@@ -152,7 +154,8 @@ def _parse_samples(text: str) -> MemberMetrics:
     fsync_counts = dict[float, float]()
     values = defaultdict[str, float](float)
     applied_compactions = 0.0
-    samples = (sample for family in text_string_to_metric_families(text) for sample in family.samples)
+    wanted = "\n".join(line for line in text.split("\n") if not line.startswith(_UNUSED_LINE_PREFIXES))
+    samples = (sample for family in text_string_to_metric_families(wanted) for sample in family.samples)
     for sample in samples:
         if sample.name == _FSYNC_BUCKET_METRIC and "le" in sample.labels:
             fsync_counts[float(sample.labels["le"])] = sample.value

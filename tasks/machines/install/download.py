@@ -8,8 +8,8 @@ from tasks.machines.install.binaries import InstallRelease
 from tasks.machines.plans.model import Plan
 from tasks.machines.releases.etcd_tools import (
     LocalEtcdBinaries,
-    ensure_local_etcd_binaries,
     fetch_etcd_release,
+    unpack_local_etcd_binaries,
     worker_arch,
 )
 from tasks.machines.releases.fetch import CachedRelease
@@ -30,8 +30,7 @@ def fetch_etcd_releases(cluster: Cluster, plan: Plan) -> dict[str, CachedRelease
 
 def fetch_worker_tools(cluster: Cluster) -> LocalEtcdBinaries:
     """Download and unpack the release's programs for this machine; its etcdutl checks snapshots."""
-    fetch_cluster_release(cluster, worker_arch())
-    return ensure_local_etcd_binaries(cluster.release)
+    return unpack_local_etcd_binaries(fetch_cluster_release(cluster, worker_arch()))
 
 
 @task("fetch-release", "fetch {cluster.release.version} {arch}")

@@ -137,7 +137,11 @@ def ensure_local_etcd_binaries(release: ReleaseSpec) -> LocalEtcdBinaries:
     Raises:
         ReleaseError: The release is not available, or can't be unpacked.
     """
-    cached_release = fetch_etcd_release(release, worker_arch())
+    return unpack_local_etcd_binaries(fetch_etcd_release(release, worker_arch()))
+
+
+def unpack_local_etcd_binaries(cached_release: CachedRelease) -> LocalEtcdBinaries:
+    """The second half of :func:`ensure_local_etcd_binaries`, for a release that was just fetched and verified."""
     bin_dir = cached_release.tarball.parent / "bin"
     try:
         bin_dir.mkdir(exist_ok=True)
