@@ -70,7 +70,7 @@ def run_snapshots_fetch(
                 path /= _build_file_name(entry)
         keys = load_decryption_keys(cluster.snapshots)
         with _writable_path(path, entry.manifest.db_bytes) as download_path:
-            download = download_snapshot(entry, repository.stores[entry.store], keys, download_path)
+            download = download_snapshot(entry, repository.stores[entry.store], keys, download_path, is_durable=True)
             own_catalogs = repository.filter_by_cluster_uuid(entry.manifest.cluster_uuid).catalogs
             warn_if_file_opens_cluster(cluster, own_catalogs, download.path)
     print_blocks([Notes(list(describe_rebuilt_state(entry, download.rebuilt)), label="note")], stderr=True)

@@ -66,6 +66,17 @@ def test_a_fetched_file_equals_the_stored_database(store: DirectoryStore, tmp_pa
     assert sorted(path.name for path in tmp_path.iterdir()) == ["back.db", "store"]
 
 
+@pytest.mark.parametrize("is_durable", [False, True])
+def test_only_a_durable_file_waits_for_the_disk(
+    store: DirectoryStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_durable: bool
+) -> None:
+    store_database(store)
+    entry, target, synced_inodes = only_snapshot(store), tmp_path / "back.db", set[int]()
+    monkeypatch.setattr(os, "fsync", lambda descriptor: synced_inodes.add(os.fstat(descriptor).st_ino))
+    download_snapshot(entry, store, KEYS, target, is_durable=is_durable)
+    assert synced_inodes == ({target.stat().st_ino, tmp_path.stat().st_ino} if is_durable else set())
+
+
 CHANGES: dict[str, Callable[[bytes], bytes]] = {
     "a byte in the middle": lambda data: (
         data[: len(data) // 2] + bytes([data[len(data) // 2] ^ 1]) + data[len(data) // 2 + 1 :]

@@ -10,29 +10,34 @@ A compaction removes records, oldest first, but changes none. So with R as the r
 If none of that is contradicted, nothing is proved: after a compaction, a lost key looks like a deleted one.
 
 Each database is read once. To limit memory, short summaries of the records are spread over files by their keys, and
-these parts are compared one by one.
+these parts are compared one by one. Most keys have the same records in both; they contradict nothing, and are skipped.
 """
 
 from __future__ import annotations
 
 import struct
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack
+from functools import partial
 from hashlib import blake2b
+from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
-from tasks.data.snapshots.database.bolt_file import BoltFile
+from tasks.data.snapshots.database.bolt_file import BoltFile, BoltItem
 from tasks.data.snapshots.database.contents import REVISION_KEY_STRUCT, read_compacted_revision
-from tasks.data.snapshots.database.protobuf import read_varint
+from tasks.data.snapshots.database.messages import KeyValue, parse_message
 from tasks.errors import SnapshotError
 
 #: Bytes of a database for each part. With the smallest keys, a part then needs about 40 MiB of memory.
 PART_BYTES = 8 << 20
 _MAX_PARTS = 512  # they are open at the same time, and a process usually may have 1024 files
 _KEY_DIGEST_BYTES = 16
-_SUMMARY_STRUCT = struct.Struct(f"{_KEY_DIGEST_BYTES}sQQQq")
+#: The databases that have a record.
+_EARLIER, _LATER, _BOTH = 1, 2, 3
+#: Those databases, and a :class:`_Summary`.
+_SUMMARY_STRUCT = struct.Struct(f"=B{_KEY_DIGEST_BYTES}sQQQq")
 
 
 class _Summary(NamedTuple):
@@ -82,11 +87,10 @@ def compare_keys(first: Path, second: Path) -> KeyContradictions:
         part_count = min(max(first.stat().st_size, second.stat().st_size) // PART_BYTES + 1, _MAX_PARTS)
         is_complete = later.compacted_revision <= earlier.revision
         with tempfile.TemporaryDirectory(dir=first.parent) as directory:
-            earlier_parts = _write_parts(earlier.path, Path(directory, "earlier"), part_count)
-            later_parts = _write_parts(later.path, Path(directory, "later"), part_count)
+            parts = [Path(directory, str(number)) for number in range(part_count)]
+            _write_parts(earlier.path, later.path, parts)
             counts = [
-                _count_contradictions(_read_part(own), _read_part(other), earlier.revision, is_complete=is_complete)
-                for own, other in zip(earlier_parts, later_parts, strict=True)
+                _count_contradictions(*_read_part(part), earlier.revision, is_complete=is_complete) for part in parts
             ]
     except OSError as error:
         raise SnapshotError(
@@ -126,30 +130,46 @@ def _read_revisions(path: Path) -> _Database:
         return _Database(max(int.from_bytes(file.last_key(b"key")[:8], "big"), compacted), compacted, path)
 
 
-def _write_parts(database: Path, directory: Path, part_count: int) -> list[Path]:
-    directory.mkdir()
-    paths = [directory / str(number) for number in range(part_count)]
-    with ExitStack() as stack, BoltFile(database) as file:
-        parts = [stack.enter_context(path.open("wb")) for path in paths]
-        for summary in _summarize_records(file):
-            parts[hash(summary.key) % part_count].write(_SUMMARY_STRUCT.pack(*summary))
-    return paths
+def _write_parts(earlier: Path, later: Path, paths: Sequence[Path]) -> None:
+    with ExitStack() as stack:
+        writers = [stack.enter_context(path.open("wb")).write for path in paths]
+        earlier_file, later_file = (stack.enter_context(BoltFile(path)) for path in (earlier, later))
+        for owners, (position, record) in _merge_records(earlier_file.items(b"key"), later_file.items(b"key")):
+            if not record:  # written by a restore that raised the revisions
+                continue
+            try:
+                fields = parse_message(KeyValue, record)
+            except ValueError as error:
+                raise (later_file if owners == _LATER else earlier_file).damage_error(f"is damaged: {error}") from error
+            key = blake2b(fields.key, digest_size=_KEY_DIGEST_BYTES).digest()
+            version = fields.version if len(position) == REVISION_KEY_STRUCT.size else 0  # a deletion's is longer
+            revision = int.from_bytes(position[:8], "big")
+            summary = _SUMMARY_STRUCT.pack(owners, key, revision, fields.create_revision, version, hash(record))
+            writers[hash(key) % len(writers)](summary)
 
 
-def _read_part(path: Path) -> Iterator[_Summary]:
-    return map(_Summary._make, _SUMMARY_STRUCT.iter_unpack(path.read_bytes()))
+def _merge_records(earlier: Iterator[BoltItem], later: Iterator[BoltItem]) -> Iterator[tuple[int, BoltItem]]:
+    """Yield the records of both in order, each with the databases that have it; one that both have only once."""
+    other = next(later, None)
+    for record in earlier:
+        while other and other < record:
+            yield _LATER, other
+            other = next(later, None)
+        if other == record:
+            yield _BOTH, record
+            other = next(later, None)
+        else:
+            yield _EARLIER, record
+    if other:
+        yield from ((_LATER, record) for record in chain([other], later))
 
 
-def _summarize_records(file: BoltFile) -> Iterator[_Summary]:
-    for position, record in file.items(b"key"):
-        if not record:  # written by a restore that raised the revisions
-            continue
-        # An mvccpb.KeyValue starts with the fields 1 to 4, each after a tag of one byte.
-        key_size, key_start = read_varint(record, 1)
-        key_end, created_at, version = key_start + key_size, 0, 0
-        if len(position) == REVISION_KEY_STRUCT.size:  # that of a deletion is longer
-            created_at, end = read_varint(record, key_end + 1)
-            _, end = read_varint(record, end + 1)
-            version, _ = read_varint(record, end + 1)
-        key_digest = blake2b(record[key_start:key_end], digest_size=_KEY_DIGEST_BYTES).digest()
-        yield _Summary(key_digest, int.from_bytes(position[:8], "big"), created_at, version, hash(record))
+def _read_part(path: Path) -> tuple[Iterator[_Summary], Iterator[_Summary]]:
+    """Return the records of the earlier and of the later database, without the keys that have the same in both."""
+    read_rows = partial(_SUMMARY_STRUCT.iter_unpack, path.read_bytes())
+    changed_keys = {row[1] for row in read_rows() if row[0] != _BOTH}
+
+    def select(owner: int) -> Iterator[_Summary]:
+        return (_Summary._make(row[1:]) for row in read_rows() if row[0] & owner and row[1] in changed_keys)
+
+    return select(_EARLIER), select(_LATER)

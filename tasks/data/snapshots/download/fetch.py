@@ -79,6 +79,8 @@ def download_snapshot(
     store: SnapshotStore,
     keys: DecryptionKeys | None,
     destination: Path,
+    *,
+    is_durable: bool = False,
 ) -> FetchedSnapshot:
     """Fetch a snapshot, decrypted and decompressed, to a file that only its owner can read.
 
@@ -89,6 +91,7 @@ def download_snapshot(
         entry: The snapshot. If it has a recovery target, the database is rebuilt as of that revision or time.
         keys: The keys that decrypt it; None if there are none.
         destination: The file; its directory must exist.
+        is_durable: Whether it has to survive a power cut. A file in a scratch directory need not wait for the disk.
 
     Raises:
         InputError: The destination can't be written, or has different contents.
@@ -116,14 +119,19 @@ def download_snapshot(
             f"{destination.parent} can't be used: {error.strerror}", remedy="give a path in an existing directory"
         ) from error
     with _open_partial_file(destination) as file, ProgressMeter(f"downloading from {store.name}") as meter:
-        digest = _decode_into_file(manifest, store, keys, file, meter, hashed=not entry.recovery_target)
+        write = _make_writer(file, is_durable=is_durable)
+        digest = _decode_and_write(manifest, store, keys, write, meter, hashed=not entry.recovery_target)
         fetched = FetchedSnapshot(destination, digest.bytes, digest.sha256, digest.has_trailer, manifest.id)
         with _translate_disk_errors(destination):
             file.flush()
             if entry.recovery_target:
                 fetched = _rebuild_at_target(fetched, partial, entry, entry.recovery_target, store, keys)
-            if not _is_already_fetched(destination, fetched.bytes, fetched.sha256, fetched.name):
+            if _is_already_fetched(destination, fetched.bytes, fetched.sha256, fetched.name):
+                return fetched
+            if is_durable:
                 rename_durably(partial, destination, replace=False)
+            else:
+                partial.rename(destination)
     return fetched
 
 
@@ -262,16 +270,26 @@ class VerifyingSnapshotReader:
         )
 
 
-def _decode_into_file(
+def _make_writer(file: BinaryIO, *, is_durable: bool) -> Callable[[bytes], None]:
+    def write(chunk: bytes) -> None:
+        with _translate_disk_errors(Path(file.name)):
+            file.write(chunk)
+            if is_durable:
+                write_back_early(file, len(chunk))
+
+    return write
+
+
+def _decode_and_write(
     manifest: Manifest,
     store: SnapshotStore,
     keys: DecryptionKeys | None,
-    file: BinaryIO,
+    write: Callable[[bytes], None],
     meter: ProgressMeter,
     *,
     hashed: bool,
 ) -> DatabaseDigest:
-    """Write the database to the file, and compare it with the manifest.
+    """Write the database, and compare it with the manifest.
 
     Args:
         hashed: Whether to compare the database's own SHA-256 too, not only that of the stored bytes. If not, the result
@@ -283,11 +301,6 @@ def _decode_into_file(
     hasher, written_bytes = SnapshotHasher(), 0
     helper_thread = ContextThreadPool(1, thread_name_prefix="fetch")  # takes a chunk while the next one is decoded
     pending: Future[None] | None = None
-
-    def write(chunk: bytes) -> None:
-        with _translate_disk_errors(Path(file.name)):
-            file.write(chunk)
-            write_back_early(file, len(chunk))
 
     def take_chunk(chunk: bytes) -> None:
         nonlocal written_bytes, pending
