@@ -29,6 +29,11 @@ class Contact:
         self._has_responded = False
         self._silent_since: float | None = None
 
+    @property
+    def is_responding(self) -> bool:
+        """Whether it has responded to the last request of this run."""
+        return self._has_responded and self._silent_since is None
+
     @contextmanager
     def watch(self, is_no_response: Callable[[EtcdFlowsError], bool]) -> Iterator[None]:
         """Record whether the request in the block gets a response. If not, set its error's ``retry_deadline``."""

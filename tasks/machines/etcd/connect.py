@@ -26,9 +26,9 @@ from tasks.base.messages import Command, Message, Wording
 from tasks.errors import CommandFailed, EtcdFlowsError, HostUnreachable, InputError, PkiError, SnapshotError
 from tasks.machines.etcd.connection import REQUEST_TIMEOUT_SECONDS, MemberConnection
 from tasks.machines.etcd.errors import check_login_accepted, is_auth_error
-from tasks.machines.etcd.etcdctl import EtcdctlConnection, read_member_facts, shell_for_running_member
+from tasks.machines.etcd.etcdctl import EtcdctlConnection, find_own_member_facts, read_member_facts
 from tasks.machines.etcd.failover import MemberClients
-from tasks.machines.etcd.members import MemberStatus, find_loopback_address
+from tasks.machines.etcd.members import MemberStatus, find_loopback_address, with_running_settings
 from tasks.machines.etcd.not_installed import check_etcd_installed
 from tasks.machines.etcd.ranking import (
     RankedMember,
@@ -50,6 +50,8 @@ if TYPE_CHECKING:
 MemberAddress = Host | MemberEndpoint
 #: Seconds in which a member that has a quorum completes a read.
 _OWN_QUORUM_SECONDS = 2.0
+#: Seconds to wait for a member whose host shows no process. It is asked nevertheless: it may have started by now.
+_STOPPED_MEMBER_SECONDS = 1.0
 
 
 def connect_member(
@@ -223,19 +225,22 @@ def find_host_behind_slow_link(cluster: Cluster, status: MemberStatus) -> Host |
 def _query_member(address: MemberAddress) -> MemberResponse:
     if not isinstance(address, Host):
         return _query_address(address)
-    host = shell_for_running_member(Shell(address)).host
+    facts = find_own_member_facts(Shell(address))
+    host = with_running_settings(address, facts) if facts else address
+    if facts and not facts.service.running and not facts.data_dir.users:
+        return _query_address(host, _STOPPED_MEMBER_SECONDS)
     try:
         return _query_address(host)
     except CommandFailed:
         # A member whose clients have used up its connections still has all data, and answers there.
         with suppress(EtcdFlowsError):
-            if loopback_host := find_loopback_address(host, read_member_facts(Shell(host))):
+            if loopback_host := find_loopback_address(host, facts or read_member_facts(Shell(host))):
                 return _query_address(loopback_host)
         raise
 
 
-def _query_address(address: MemberAddress) -> MemberResponse:
-    with connect_member(address) as connection:
+def _query_address(address: MemberAddress, timeout: float = REQUEST_TIMEOUT_SECONDS) -> MemberResponse:
+    with connect_member(address, timeout) as connection:
         return MemberResponse(address, connection.status())
 
 

@@ -240,12 +240,18 @@ class EtcdctlConnection(MemberConnection):
 
 def shell_for_running_member(shell: Shell) -> Shell:
     """The shell for requests to its member, which may still run with the cluster file's previous settings."""
-    if not get_host_kind(shell.host).permits_setup_changes:  # its settings are not from the cluster file
-        return shell
+    facts = find_own_member_facts(shell)
+    return Shell(with_running_settings(shell.host, facts), shell.guard) if facts else shell
+
+
+def find_own_member_facts(shell: Shell) -> HostFacts | None:
+    """Like :func:`read_member_facts`; None if they can't be read, or its settings are not from the cluster file."""
+    if not get_host_kind(shell.host).permits_setup_changes:
+        return None
     try:
-        return Shell(with_running_settings(shell.host, read_member_facts(shell)), shell.guard)
+        return read_member_facts(shell)
     except (AccessDenied, CommandFailed, Refused):  # about something else on the host; the member may still respond
-        return shell
+        return None
 
 
 def read_member_facts(shell: Shell) -> HostFacts:

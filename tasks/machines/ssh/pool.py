@@ -93,6 +93,11 @@ def watch_host(host: Host) -> contextlib.AbstractContextManager[None]:
     return get_contact(_pool_key(host), host.name).watch(is_transient_host_error)
 
 
+def is_host_responding(host: Host) -> bool:
+    """Whether the host has responded to the last request of this run; false if it was not asked."""
+    return get_contact(_pool_key(host), host.name).is_responding
+
+
 @contextlib.contextmanager
 def reserve_connection(host: Host) -> Iterator[PooledConnection]:
     """Reserve the host's connection for one operation; other threads wait until the block ends."""

@@ -28,9 +28,10 @@ from tasks.data.snapshots.format.signing import load_trusted_public_keys
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.phase import apply_store_plan, is_transient_store_error
 from tasks.errors import EtcdFlowsError, InputError, Refused, raise_if_errors
-from tasks.machines.parallel import collect_results, in_thread, run_on_hosts
+from tasks.machines.parallel import ParallelResults, collect_results, in_thread, run_on_hosts
 from tasks.machines.plans.model import Plan
 from tasks.machines.plans.render import publish_plan
+from tasks.machines.ssh.pool import is_host_responding
 from tasks.machines.ssh.shell import open_shell
 from tasks.machines.timelines.record import Timeline
 from tasks.operations.backup.snapshot_removal import (
@@ -47,6 +48,8 @@ from tasks.operations.backup.snapshot_removal import (
 MAX_TABLE_ROWS = 200
 #: Maximum characters for what is wrong with a snapshot; ``snapshots show`` prints all of it.
 _MAX_NOTE_LENGTH = 60
+#: How far this machine's clock may be ahead of all hosts, and still count for retention.
+_MAX_CLOCK_LEAD = timedelta(days=1)
 _VERDICT_LABELS = {"keep": "keep", "remove": "remove", "later": "locked"}
 
 _read_catalog = task("read-catalog", retry_if=is_transient_store_error)(read_catalog)
@@ -92,9 +95,10 @@ def review_stores(
     Raises:
         InputError, Refused: A named snapshot does not exist, or must be kept.
     """
-    clocks = _read_host_clocks(cluster.hosts)
+    clocks, clock_errors = _read_host_clocks(cluster.hosts)
     now = choose_retention_time(datetime.now(UTC), clocks.values())
-    read_timelines = partial(read_recorded_timelines, cluster, [cluster.host(name) for name in clocks])
+    hosts = [host for host in cluster.hosts if host.name not in clock_errors]
+    read_timelines = partial(read_recorded_timelines, cluster, hosts)
     decide = partial(_review_catalogs, cluster, stores, now, named_ids, allows_mass_removal=allows_mass_removal)
     catalogs, errors = _read_catalogs(cluster, stores, known_catalogs, use_cache=not named_ids)
     store_reviews, errors = decide(catalogs, errors, read_timelines() if named_ids else ())
@@ -178,15 +182,22 @@ def _review_catalogs(
     return tuple(reviews_by_store.values()), errors
 
 
-def _read_host_clocks(hosts: Sequence[Host]) -> dict[str, datetime]:
-    """The current time on each host that responds, by its name."""
+def _read_host_clocks(hosts: Sequence[Host]) -> ParallelResults[datetime]:
+    """The current time on the hosts, as far as :func:`choose_retention_time` needs it.
+
+    One host that confirms this machine's clock is enough, so a host that is off is waited for only if none does.
+    """
 
     def read_clock(host: Host) -> datetime:
         with open_shell(host) as shell, translate_parse_errors(host.name):
             return datetime.fromtimestamp(int(shell.run("date +%s", what="reading the clock").text), UTC)
 
-    clocks, _ = run_on_hosts(hosts, in_thread(read_clock))
-    return clocks
+    responding = [host for host in hosts if is_host_responding(host)]
+    clocks, errors = run_on_hosts(responding, in_thread(read_clock))
+    if any(datetime.now(UTC) - clock < _MAX_CLOCK_LEAD for clock in clocks.values()):
+        return ParallelResults(clocks, errors)
+    others = run_on_hosts([host for host in hosts if host not in responding], in_thread(read_clock))
+    return ParallelResults(clocks | others.results, errors | others.errors)
 
 
 def choose_retention_time(local_time: datetime, host_times: Iterable[datetime]) -> datetime:
@@ -197,7 +208,7 @@ def choose_retention_time(local_time: datetime, host_times: Iterable[datetime]) 
     """
     host_time = max(host_times, default=local_time)
     lead = local_time - host_time
-    if lead < timedelta(days=1):
+    if lead < _MAX_CLOCK_LEAD:
         return local_time
     emit("warning", f"this machine's clock is {format_age(lead.total_seconds())} ahead of all hosts: correct it")
     return host_time

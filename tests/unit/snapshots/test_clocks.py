@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -13,8 +14,11 @@ from tasks.data.snapshots.catalog import find_recoverable_snapshots
 from tasks.data.snapshots.format.manifest import manifest_key
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import Refused
+from tasks.machines.ssh.shell import Shell
+from tasks.operations.backup import pruning
 from tasks.operations.backup.pruning import choose_retention_time
 from tasks.operations.backup.snapshot_removal import review_retention
+from tests.support.hosts.local_cluster import make_local_cluster
 from tests.support.snapshots.store_builder import NOW, add_stored_snapshot, read_store_catalog
 
 HOUR = timedelta(hours=1)
@@ -69,3 +73,14 @@ def test_no_snapshot_is_old_by_a_clock_that_is_ahead_of_all_hosts(store: Directo
             len(review_retention(store, read_store_catalog(store), settings, retention_time).decisions.ids_to_keep)
             == kept_count
         )
+
+
+@pytest.mark.parametrize(("lead", "asked_count"), [(HOUR, 1), (48 * HOUR, 3)])
+def test_other_hosts_are_asked_for_the_time_only_if_those_that_respond_doubt_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lead: timedelta, asked_count: int
+) -> None:
+    """A backup has waited for a host that is off when it took the lock."""
+    monkeypatch.setattr(pruning, "datetime", Mock(wraps=datetime, now=lambda zone: datetime.now(zone) + lead))
+    hosts = make_local_cluster(tmp_path).hosts
+    Shell(hosts[0]).run("true")
+    assert len(pruning._read_host_clocks(hosts).results) == asked_count
