@@ -12,11 +12,12 @@ from flows.declarations.clusters import PreflightCluster
 from flows.reports.checks import PreflightReport
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.base.config.cluster import Cluster
+from tasks.base.output.progress import EARLY_PROGRESS_SECONDS, report_if_slow
 from tasks.base.run import task
 from tasks.data.cluster.facts import gather_facts
 from tasks.health.preflight import run_preflight_checks
 
-inspect_hosts = task("inspect-hosts")(gather_facts)
+inspect_hosts = task("inspect-hosts")(report_if_slow("reading the hosts", EARLY_PROGRESS_SECONDS)(gather_facts))
 
 
 @cluster_flow(PreflightCluster)

@@ -13,6 +13,7 @@ from typing import Any, Literal, NoReturn, get_args, get_origin
 import click
 from click.shell_completion import CompletionItem
 
+from deployments.cli.imports import importing_modules
 from deployments.cli.suggestions import suggest_option
 from flows.declarations import FLOWS
 from flows.declarations.options import FlowOption, FlowOptions
@@ -148,7 +149,8 @@ def build_flow_command(options_class: type[FlowOptions]) -> click.Command:
     """The command that runs a flow."""
 
     def run(cluster_name: str, as_json: bool, verbose: bool, **values: Any) -> None:
-        from deployments.cli.flow_runner import run_flow_command
+        with importing_modules():
+            from deployments.cli.flow_runner import run_flow_command
 
         parameters = {key: list(value) if isinstance(value, tuple) else value for key, value in values.items()}
         parameters = {key: value for key, value in parameters.items() if value is not None}

@@ -6,22 +6,23 @@ that API does not respond (it may depend on the failed etcd), the flow runs with
 
 from __future__ import annotations
 
-import gc
 import os
 import signal
 import threading
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
+from deployments.cli.imports import importing_modules
 from deployments.cli.library_output import show_prefect_log
 from deployments.cli.output import print_error, print_message, print_report, show_progress
 from deployments.server.api import PrefectApi, apply_prefect_settings, find_prefect_api
 from tasks.base.config.load import load_cluster
 from tasks.base.messages import Command, Message, Wording
+from tasks.base.output.progress import EARLY_PROGRESS_SECONDS, report_if_slow
 from tasks.base.output.report import FlowFailed, Report
 from tasks.errors import EtcdFlowsError, InputError
 
@@ -54,7 +55,9 @@ def run_flow_command(
             options = flow.options_class.from_parameters(parameters)
             if api:
                 flow.check_input(cluster, options)
-                report = _run_in_prefect(flow, cluster_name, parameters, api)
+                with ExitStack() as start:
+                    start.enter_context(report_if_slow("starting the run in Prefect", EARLY_PROGRESS_SECONDS))
+                    report = _run_in_prefect(flow, cluster_name, parameters, api, on_start=start.close)
             else:
                 report = flow(cluster_name, options)
     except FlowFailed as failure:
@@ -95,28 +98,34 @@ def _describe_signal_outside_flow(cluster_name: str, has_started: bool) -> EtcdF
 
 
 def import_flow(module_name: str) -> DirectFlow[Any, Report]:
-    """Import a flow without Prefect. Modules are never garbage, so the collector does not search them for any."""
-    gc.disable()
-    try:
+    """Import a flow without Prefect."""
+    with importing_modules():
         from flows.runtime.cluster_flow import import_without_prefect  # takes time, so only for a valid cluster file
 
         return import_without_prefect(module_name)
-    finally:
-        gc.freeze()
-        gc.enable()
 
 
 def _run_in_prefect(
-    flow: DirectFlow[Any, Any], cluster_name: str, parameters: Mapping[str, Any], api: PrefectApi
+    flow: DirectFlow[Any, Any],
+    cluster_name: str,
+    parameters: Mapping[str, Any],
+    api: PrefectApi,
+    on_start: Callable[[], None],
 ) -> Report:
-    """Run the flow in Prefect, and return its result even if Prefect can't record the end of the run."""
-    from prefect.settings import get_current_settings
+    """Run the flow in Prefect, and return its result even if Prefect can't record the end of the run.
 
-    from flows.runtime.prefect.flow import build_prefect_flow
+    Args:
+        on_start: Is called before the flow's own code.
+    """
+    with importing_modules():
+        from prefect.settings import get_current_settings
+
+        from flows.runtime.prefect.flow import build_prefect_flow
 
     outcomes: list[Report | EtcdFlowsError] = []
 
     def function(cluster: Cluster, options: Any) -> Any:
+        on_start()
         try:
             outcomes.append(report := flow.function(cluster, options))
         except EtcdFlowsError as error:

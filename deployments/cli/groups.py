@@ -15,6 +15,7 @@ from click.shell_completion import CompletionItem
 
 from deployments.cli import commands
 from deployments.cli.command_builder import print_failures
+from deployments.cli.imports import importing_modules
 from deployments.cli.suggestions import suggest_commands, suggest_option
 
 #: Characters of a summary: more than any has, so that click cuts none.
@@ -39,7 +40,8 @@ class LazyCommand:
 
     def load(self) -> click.Command:
         """Import the command."""
-        module = importlib.import_module(f"{commands.__name__}.{self._module_name}")
+        with importing_modules():
+            module = importlib.import_module(f"{commands.__name__}.{self._module_name}")
         command: click.Command = getattr(module, self._function_name)
         return command
 

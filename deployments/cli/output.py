@@ -6,10 +6,11 @@ import json
 import os
 import sys
 import tempfile
+import threading
 import time
 import traceback
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from functools import cache
 from typing import TYPE_CHECKING, TextIO
 
@@ -20,8 +21,8 @@ from tasks.base.output.blocks import Block, Headline, Notes, Text, Tone
 from tasks.base.output.errors import ErrorReport, render_error
 from tasks.base.output.plain import format_plain
 from tasks.base.output.progress import (
-    PHASE_END_KINDS,
-    PROGRESS_LINE_INTERVAL,
+    FIRST_PROGRESS_SECONDS,
+    UNLOGGED_KINDS,
     ProgressEvent,
     ProgressKind,
     format_progress_event,
@@ -155,12 +156,14 @@ def save_traceback(error: Exception) -> str:
 _EVENT_TONES: dict[ProgressKind, Tone] = {"done": "ok", "failed": "error", "warning": "warning"}
 #: The events that say what a phase is doing right now.
 _ACTIVITY_KINDS: tuple[ProgressKind, ...] = ("phase", "start", "progress", "detail")
+_END_KINDS: tuple[ProgressKind, ...] = ("done", "failed", *UNLOGGED_KINDS)
 
 
 class ProgressDisplay:
     """Shows the events of a run on stderr: one line for each phase when it has ended, news and warnings.
 
-    A terminal also shows the running phase, and bars for transfers. Elsewhere, slow work gets a line now and then.
+    A terminal also shows the running phase or other slow work, and bars for transfers. Elsewhere, a slow phase gets a
+    line while it runs, and slow work now and then.
 
     Args:
         verbose: Show a line for every event instead, as in Prefect's log.
@@ -175,6 +178,8 @@ class ProgressDisplay:
         self._verbose, self._quiet = verbose, quiet
         self._terminal = _open_terminal(sys.stderr)
         self._phases: list[RunningPhase] = []  # the outermost first; the others are only steps of that one
+        self._activities: dict[str | None, RunningPhase] = {}  # by host or by step; the newest last
+        self._lock = threading.Lock()
         self._last_line_at = time.monotonic()
         self._needs_blank_line = False
 
@@ -187,7 +192,7 @@ class ProgressDisplay:
         """Show an event, if it is for this display."""
         if self._quiet and event.kind not in ("warning", "failed"):
             return
-        with suppress(OSError):  # a closed terminal, or a log on a full disk, must not interrupt a run
+        with self._lock, suppress(OSError):  # a closed terminal, or a log on a full disk, must not interrupt a run
             if self._terminal and event.transfer:
                 self._terminal.update_bar(event.host, str(event.text), event.transfer)
             elif self._verbose or self._quiet:
@@ -197,7 +202,9 @@ class ProgressDisplay:
 
     def close(self) -> None:
         """Remove what is live, and set the result apart."""
-        with suppress(OSError):
+        with self._lock, suppress(OSError):
+            self._phases.clear()
+            self._activities.clear()
             if self._terminal:
                 self._terminal.clear_progress()
             self._end_paragraph()
@@ -205,13 +212,11 @@ class ProgressDisplay:
     def _print_log_line(self, event: ProgressEvent) -> None:
         if event.kind == "phase":
             self._print(Headline(format_progress_event(event)))
-        elif event.kind not in PHASE_END_KINDS:
+        elif event.kind not in UNLOGGED_KINDS:
             self._print_message(event)
 
     def _show_briefly(self, event: ProgressEvent) -> None:
-        if self._phases and event.kind in _ACTIVITY_KINDS:
-            place = f"{event.host}: " if event.host else ""
-            self._phases[0].activity = replace_unprintable(f"{place}{event.text!s}")
+        activity = self._follow_activity(event)
         match event.kind:
             case "phase":
                 self._start_phase(event)
@@ -223,24 +228,58 @@ class ProgressDisplay:
                 self._print_message(event)
             case "info" | "warning":
                 self._print_message(event)
-            case "progress" if event.transfer or self._seems_stuck():
-                self._print_message(event)
+            case "progress":
+                self._show_progress(event, activity)
 
-    def _seems_stuck(self) -> bool:
-        """Whether nothing on the screen has moved for a while."""
-        if self._terminal and self._phases:
-            return False
-        return time.monotonic() - self._last_line_at >= PROGRESS_LINE_INTERVAL
+    def _follow_activity(self, event: ProgressEvent) -> RunningPhase | None:
+        """Keep track of what is running, and show the newest on a terminal; returns it if this event reports it."""
+        is_slow_work = event.kind == "progress" and event.seconds is not None
+        is_activity = is_slow_work or (bool(self._phases) and event.kind in _ACTIVITY_KINDS)
+        if not is_activity and event.kind not in _END_KINDS:
+            return None
+        key = event.host or event.step
+        self._activities.pop(key, None)
+        if is_activity:
+            text = replace_unprintable(f"{event.host}: {event.text!s}" if event.host else str(event.text))
+            self._activities[key] = RunningPhase(text, time.monotonic() - (event.seconds or 0.0))
+        newest = next(reversed(self._activities.values()), None)
+        if self._phases:
+            self._phases[0].activity = newest.name if newest else ""
+        elif self._terminal:
+            self._terminal.show_phase(newest)
+        return newest if is_activity else None
+
+    def _show_progress(self, event: ProgressEvent, activity: RunningPhase | None) -> None:
+        """Print a line if nothing has moved on the screen for a while."""
+        if self._terminal and activity:
+            return
+        if event.transfer or time.monotonic() - self._last_line_at >= FIRST_PROGRESS_SECONDS:
+            self._print_message(event)
+        elif activity and not self._phases:
+            self._announce_if_slow(activity)
 
     def _start_phase(self, event: ProgressEvent) -> None:
         self._phases.append(RunningPhase(replace_unprintable(str(event.text))))
         if self._terminal:
             self._terminal.show_phase(self._phases[0])
+        elif len(self._phases) == 1:
+            self._announce_if_slow(self._phases[0])
+
+    def _announce_if_slow(self, work: RunningPhase) -> None:
+        def announce() -> None:
+            with self._lock, suppress(OSError):
+                if work in (*self._phases, *self._activities.values()):
+                    self._print(Text(f"  … {work.name}"))
+
+        timer = threading.Timer(work.started + FIRST_PROGRESS_SECONDS - time.monotonic(), announce)
+        timer.daemon = True
+        timer.start()
 
     def _end_phase(self, event: ProgressEvent) -> None:
         phase = self._phases.pop()
         if self._phases:
             return
+        self._activities.clear()
         if self._terminal:
             self._terminal.show_phase(None)
         if event.kind == "phase-failed" or phase.has_failed_step:
@@ -271,6 +310,19 @@ class ProgressDisplay:
                 self._terminal.print_blank_line()
             else:
                 click.echo(err=True)
+
+
+@contextmanager
+def show_slow_work(*, quiet: bool) -> Iterator[None]:
+    """Of the events in the block, show only the slow work that is no step: for runs whose phases would be mixed up."""
+    with closing(ProgressDisplay(verbose=False, quiet=quiet)) as display:
+
+        def show(event: ProgressEvent) -> None:
+            if event.kind in ("progress", "progress-done") and not event.transfer:
+                display.show(event)
+
+        with subscribe_to_progress(show):
+            yield
 
 
 @contextmanager

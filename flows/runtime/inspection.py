@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from flows.checks.hooks import restart_hook_findings
 from tasks.base.config.cluster import Cluster
-from tasks.base.output.progress import report_phase
+from tasks.base.output.progress import EARLY_PROGRESS_SECONDS, report_if_slow, report_phase
 from tasks.base.run import task
 from tasks.data.cluster.facts import gather_facts
 from tasks.data.cluster.inspect import inspect_members
@@ -37,6 +37,7 @@ def list_checks(*selections: Selection) -> list[AnyCheck]:
     return select_checks(load_checks("flows.checks"), *selections)
 
 
+@report_if_slow("checking the data, the backups and the settings", EARLY_PROGRESS_SECONDS)
 def judge_cluster(observation: Observation, *, deep: bool = False) -> Verdict:
     """Read what else the diagnosis rests on, and run all checks of the members and the stores.
 

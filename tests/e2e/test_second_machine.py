@@ -29,7 +29,7 @@ TESTER = "tests/e2e/test_second_machine.py"
 STATE_DIR = ".local/state/etcd-flows/prod-a"
 CLIENT_FILES = ("ca.crt", "client.crt", "client.key")
 MAX_CHECKS = 2
-MAX_CHECK_LINES = 24
+MAX_CHECK_LINES = 23
 
 
 @dataclass
@@ -94,7 +94,8 @@ class HostsAndBucket:
             check = reader.run_commands("! etcd-flows check-cluster prod-a")
             output += check
             assert re.search("^prod-a: (QUORUM LOST|THE CLUSTER .* DOWN)", check, re.MULTILINE), check
-            assert len(check.splitlines()) <= MAX_CHECK_LINES, check
+            report = check[check.index("\nprod-a: ") :]  # the progress before it has more lines if the run is slow
+            assert len(report.splitlines()) <= MAX_CHECK_LINES, check
             *manual_steps, last_step = re.findall(r"^  \d\. (.*)", check, re.MULTILINE)
             for command in re.findall("`(.*?)`", " ".join(manual_steps)):
                 if command.startswith("ssh-keygen -lf"):

@@ -15,14 +15,15 @@ import click
 from deployments.cli import flow_runner
 from deployments.cli.cluster_files import discover_cluster_files, use_cluster_file
 from deployments.cli.command_builder import CommandWithExamples, json_option
-from deployments.cli.output import print_report
+from deployments.cli.output import print_report, show_slow_work
 from flows.runtime.inspection import inspect_health, judge_cluster
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import NO_CLUSTER, Command, Message, Wording, join_messages
 from tasks.base.output.blocks import Block, CommandLine, Table, Text, Tone
+from tasks.base.output.progress import EARLY_PROGRESS_SECONDS, report_if_slow
 from tasks.base.output.promises import PROMISE_LEGEND, ClusterHealth, Promise, combine_promises, format_promise_signs
 from tasks.base.output.report import RenderOnly, Report, ReportPart, Seconds
-from tasks.base.output.units import format_age, format_duration, format_size
+from tasks.base.output.units import format_age, format_duration, format_size, plural
 from tasks.base.run import Run
 from tasks.data.snapshots.format.marks import VerificationLevel
 from tasks.errors import EtcdFlowsError, InputError
@@ -169,7 +170,11 @@ def run_status(cluster_names: Sequence[str], *, watch: bool, as_json: bool) -> i
     cluster_names = cluster_names or _list_all_clusters()
     flow_runner.import_flow("check_cluster")  # loads its checks without Prefect
     while True:
-        with ThreadPoolExecutor(min(32, len(cluster_names))) as pool:
+        with (
+            show_slow_work(quiet=as_json),
+            report_if_slow(f"checking {plural(len(cluster_names), 'cluster')}", EARLY_PROGRESS_SECONDS),
+            ThreadPoolExecutor(min(32, len(cluster_names))) as pool,
+        ):
             report = StatusReport(clusters=list(pool.map(read_cluster_status, cluster_names)))
         if watch:
             click.clear()

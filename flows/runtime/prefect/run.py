@@ -43,7 +43,7 @@ from tasks.base.messages import Wording
 from tasks.base.output.incidents import CheckResults
 from tasks.base.output.plain import format_plain
 from tasks.base.output.progress import (
-    PHASE_END_KINDS,
+    UNLOGGED_KINDS,
     ProgressEvent,
     emit,
     format_progress_event,
@@ -195,7 +195,7 @@ def describe_overview_page() -> str:
 
 def write_progress_to_run_log(event: ProgressEvent) -> None:
     """Write an event to the log of the current flow run or task run."""
-    if event.kind in PHASE_END_KINDS:
+    if event.kind in UNLOGGED_KINDS:
         return
     run = current_run()
     if event.blocks:

@@ -27,12 +27,13 @@ ProgressKind = Literal[
     "done",
     "failed",  # final, and its text is the cause; a retry is a warning
     "progress",  # a transfer, or other slow work, is still running
+    "progress-done",  # slow work that is no step has ended
     "detail",  # bookkeeping: only for logs, and with --verbose
     "info",  # news for the operator
     "warning",
 ]
-#: The kinds that end a phase. Logs leave them out: they have the end of each step.
-PHASE_END_KINDS: tuple[ProgressKind, ...] = ("phase-done", "phase-failed")
+#: The kinds that only end what a terminal shows as running. Logs leave them out: they have the end of each step.
+UNLOGGED_KINDS: tuple[ProgressKind, ...] = ("phase-done", "phase-failed", "progress-done")
 TransferUnit = Literal["bytes", "items"]
 
 
@@ -55,7 +56,7 @@ class ProgressEvent:
     text: Wording
     host: str | None = None
     step: str | None = None
-    seconds: float | None = None  # duration of the step or the phase that has ended
+    seconds: float | None = None  # duration of what has ended; for slow work that is no step, so far
     at: float = field(default_factory=time.time)
     transfer: TransferProgress | None = None  # only for ``progress``
     blocks: tuple[Block, ...] = ()  # what the text was formatted from, if it is more than a sentence
@@ -136,7 +137,10 @@ def format_progress_event(event: ProgressEvent) -> Message:
         return Message(line, " ...")
     if event.transfer:
         return Message(line, f": {format_amounts(event.transfer)}")
-    return line if event.seconds is None else Message(line, f" ({event.seconds:.1f} s)")
+    if event.seconds is None:
+        return line
+    duration = f"{event.seconds:.0f} s so far" if event.kind == "progress" else f"{event.seconds:.1f} s"
+    return Message(line, f" ({duration})")
 
 
 #: Seconds before a transfer is first reported, and between two of its events.
@@ -229,6 +233,8 @@ def throttle_progress(listener: ProgressListener) -> ProgressListener:
 
 #: Seconds after which running work is reported for the first time, and between further reports.
 FIRST_PROGRESS_SECONDS, PROGRESS_INTERVAL_SECONDS = 2.0, 20.0
+#: The first of these, for work outside of phases that is often slow: a terminal shows nothing else meanwhile.
+EARLY_PROGRESS_SECONDS = 0.6
 
 
 @contextmanager
@@ -237,17 +243,29 @@ def report_if_slow(activity: str, soon: float = FIRST_PROGRESS_SECONDS) -> Itera
     has_ended, started = threading.Event(), time.monotonic()
 
     def report() -> None:
-        wait = soon
-        while not has_ended.wait(wait):
-            emit("progress", f"{activity} ({time.monotonic() - started:.0f} s so far)")
-            wait = PROGRESS_INTERVAL_SECONDS
+        if has_ended.wait(soon):
+            return
+        while True:
+            emit("progress", activity, step=activity, seconds=time.monotonic() - started)
+            if has_ended.wait(PROGRESS_INTERVAL_SECONDS):
+                break
+        emit("progress-done", activity, step=activity)
 
+    with _run_reporter(report, has_ended):
+        yield
+
+
+@contextmanager
+def _run_reporter(report: Callable[[], None], has_ended: threading.Event) -> Iterator[None]:
+    """Run a function in a thread. After the block, set ``has_ended`` and wait for it: it reports nothing late."""
     # Prefect finds its run log through the context.
-    threading.Thread(target=contextvars.copy_context().run, args=(report,), daemon=True, name="working").start()
+    thread = threading.Thread(target=contextvars.copy_context().run, args=(report,), daemon=True, name="slow work")
+    thread.start()
     try:
         yield
     finally:
         has_ended.set()
+        thread.join()
 
 
 @contextmanager
@@ -261,7 +279,7 @@ def report_slow_steps(every: float = PROGRESS_INTERVAL_SECONDS) -> Iterator[None
     has_ended = threading.Event()
 
     def follow(event: ProgressEvent) -> None:
-        if event.kind == "phase":  # all steps of the previous phase have ended
+        if event.kind in ("phase", "phase-done", "phase-failed"):  # no step outlasts its phase
             running_steps.clear()
         elif event.kind == "start":
             running_steps[event.host], reported_at[event.host] = (
@@ -278,14 +296,7 @@ def report_slow_steps(every: float = PROGRESS_INTERVAL_SECONDS) -> Iterator[None
                 if now - reported_at[host] >= every:
                     reported_at[host] = now
                     reminder = Message(event.text, f": still running after {now - event.at:.0f} s")
-                    emit("progress", reminder, host=host)
+                    emit("progress", reminder, host=host, step=event.step)
 
-    # Prefect finds its run log through the context.
-    thread = threading.Thread(target=contextvars.copy_context().run, args=(report,), daemon=True, name="long steps")
-    thread.start()
-    try:
-        with subscribe_to_progress(follow):
-            yield
-    finally:
-        has_ended.set()
-        thread.join()
+    with _run_reporter(report, has_ended), subscribe_to_progress(follow):
+        yield

@@ -13,11 +13,11 @@ _NAME_WIDTH, _DURATION_WIDTH = 56, 11
 
 @dataclass
 class RunningPhase:
-    """A phase that has started.
+    """A phase that has started, or other slow work.
 
     Args:
         started: The time of its start, in seconds of the monotonic clock.
-        activity: The step or the detail that it has reported last, on one line.
+        activity: The step or the detail that it has reported last and that has not ended, on one line.
         has_failed_step: A phase may outlast a failure, such as that of one of its stores.
     """
 

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from tasks.base.config.cluster import Host
 from tasks.base.config.secrets import SecretRef, resolve_secret
 from tasks.base.contact import forget_contacts, get_contact
+from tasks.base.output.progress import report_if_slow
 from tasks.machines.ssh.errors import is_transient_host_error
 
 if TYPE_CHECKING:
@@ -55,7 +56,7 @@ class PooledConnection:
         if self.link is None:
             link = create_ssh_connection(host)
             try:
-                with watch_host(host):
+                with watch_host(host), report_if_slow(f"connecting to {host.name} over SSH"):
                     link.open()
             except BaseException:
                 link.close()

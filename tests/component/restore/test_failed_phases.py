@@ -235,7 +235,7 @@ def test_ctrl_c_after_the_stop_says_that_the_cluster_is_down_and_what_to_run(bac
         assert process.stderr
         for line in process.stderr:
             lines.append(line)
-            if "stop all members" in line:
+            if "✓ stop all members" in line:
                 process.send_signal(signal.SIGINT)
     assert process.returncode == 1
     assert "the restore was interrupted; THE CLUSTER IS DOWN" in lines[-3], lines

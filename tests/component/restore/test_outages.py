@@ -239,7 +239,7 @@ def test_a_command_line_restore_finishes_when_the_server_dies(
     )
     assert run.stderr
     early_stderr = b""
-    while b"stop all members" not in early_stderr and (line := run.stderr.readline()):
+    while "✓ stop all members".encode() not in early_stderr and (line := run.stderr.readline()):
         early_stderr += line
     server.kill()
     try:

@@ -62,7 +62,7 @@ def test_a_signal_ends_a_change_with_the_command_that_finishes_it(
 def test_ctrl_c_of_a_restore_in_prefect_says_that_the_cluster_is_down(deployed: RestoreDeployment) -> None:
     members = deployed.members
     words = ["disaster-restore", str(members.file), "--snapshot", "latest", "--confirm", "demo"]
-    lines = signal_at("stop all members", signal.SIGINT, words, members.environment())
+    lines = signal_at("✓ stop all members", signal.SIGINT, words, members.environment())
     assert "the restore was interrupted; THE CLUSTER IS DOWN" in lines[-3]
     assert "clients can't write" in lines[-2]
     deployed.wait_for_event("etcd-flows.restore.interrupted", "THE CLUSTER IS DOWN")

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import time
 
+import pytest
+
 from tasks.base.output.progress import (
     ProgressEvent,
+    ProgressKind,
     emit,
     format_progress_event,
     report_slow_steps,
@@ -23,7 +26,8 @@ def wait_for_reminders(events: list[ProgressEvent], count: int) -> list[str]:
     return lines
 
 
-def test_a_slow_step_is_reported_repeatedly_until_it_ends() -> None:
+@pytest.mark.parametrize("end", ["phase", "phase-done"])
+def test_a_slow_step_is_reported_repeatedly_until_it_ends(end: ProgressKind) -> None:
     events: list[ProgressEvent] = []
     with subscribe_to_progress(events.append), report_slow_steps(0.5):
         emit("start", "short", host="b", step="b/short")
@@ -35,7 +39,7 @@ def test_a_slow_step_is_reported_repeatedly_until_it_ends() -> None:
         ), reminders
         emit("failed", "wait until the member is ready", host="a", step="a/gate")
         emit("start", "left behind by an error", host="a")
-        emit("phase", "the way back")
+        emit(end, "the way back")
         count = len(wait_for_reminders(events, 0))
         time.sleep(1.2)
         assert len(wait_for_reminders(events, 0)) == count

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message, Options
+from tasks.base.output.progress import report_if_slow
 from tasks.data.snapshots.catalog.listing import read_catalog
 from tasks.data.snapshots.catalog.missing_keys import note_missing_keys
 from tasks.data.snapshots.catalog.model import Catalog
@@ -121,7 +122,8 @@ def read_repository(
         if store.name in known_by_store:
             return known_by_store[store.name]
         try:
-            catalog = read_catalog(store, cluster.name, trusted, use_cache=use_cache, only_latest=only_latest)
+            with report_if_slow(f"reading store {store.name}"):
+                catalog = read_catalog(store, cluster.name, trusted, use_cache=use_cache, only_latest=only_latest)
         except DirectoryMissing:
             _check_directory_on_this_machine(cluster, store.name)
             raise
