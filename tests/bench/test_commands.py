@@ -1,99 +1,299 @@
-"""The cost of commands on three local members, with and without a Prefect server.
+"""All commands that can be repeated, each next to its floor, in several situations.
 
-Figures of a busy machine are too high; the ratios are not. Targets, in CPU seconds with all children: 1.5 for a check,
-2.5 for a plan and the backup of 132 MB, 0.6 for a refusal that needs no host. The backup may take 1.2 times as long as
-the usual tools.
+Flows also run in Prefect. That adds about the same to each, so only some do.
 """
 
 from __future__ import annotations
 
-import resource
-import subprocess
-import time
-from collections.abc import Mapping
-from functools import partial
-from itertools import product
+import shlex
+import sys
+from collections import defaultdict
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from contextlib import closing
+from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
+from statistics import median
+from typing import Literal, NamedTuple
 
 import pytest
 
-from tasks.machines.etcd.client import connect_etcd
-from tasks.machines.etcd.etcdctl import etcdctl_command_line
-from tests.lab.releases import VERSIONS
-from tests.support.bench.figures import Figure, publish_figure
-from tests.support.bench.measure import MEASURING, RUNS, Timing, format_timings, wall_seconds
-from tests.support.bench.values import json_value
-from tests.support.etcd.loopback import CLI, NAMES, LoopbackCluster, run_loopback_cluster
+from deployments.cli.commands import demo
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.load import load_cluster
+from tasks.machines.pki.client import get_operator_client_files
+from tests.lab.releases import VERSIONS, ensure_binaries
+from tests.support.bench.backup_history import extend_history, run_cluster_with_bucket
+from tests.support.bench.figures import describe_machine, publish_section
+from tests.support.bench.measure import MEASURING, MIB, RUNS
+from tests.support.bench.situations import CHANGING_KEY, connect_first_member, fill, lose_quorum, write
+from tests.support.bench.terminal_run import TerminalRun, time_on_terminal
+from tests.support.cli.cluster_cli import ClusterCli
+from tests.support.etcd.loopback import CLI, NAMES, run_loopback_cluster
 from tests.support.prefect.fixtures import server
+from tests.support.s3.fixtures import running_s3
+from tests.support.s3.proxy import fault_proxy
+from tests.support.s3.server import REGION, S3Server
 
-__all__ = ["server"]
+__all__ = ["running_s3", "server"]
 
-BYTES = 132_000_000 if MEASURING else 1
-SAVE, USUAL = "`etcdctl snapshot save`", "`etcdctl snapshot save`, `zstd -3`"
-WITH_SERVER = ", with a Prefect server"
-OTHER_COMMANDS = (
-    ("check-cluster",),
-    ("bootstrap-cluster", "--plan"),
-    ("disaster-restore", "--plan"),
-    ("disaster-restore", "--confirm", "another"),
-    ("replace-member", "none"),
+SMALL_MIB, LARGE_MIB = max(MIB // 128, 1), max(MIB // 4, 1)
+STORE_DELAY_SECONDS, STORED_SNAPSHOTS = 0.03, 30
+
+
+class Floor(NamedTuple):
+    """The least work that gives a similar result; its script runs in the cluster's directory."""
+
+    description: str
+    script: str
+
+
+_CURL = (
+    f"curl -sSf --aws-sigv4 aws:amz:{REGION}:s3 -u $S3_ID:$S3_SECRET -H x-amz-content-sha256:UNSIGNED-PAYLOAD "
+    "-o response $BUCKET_URL"
 )
-COMMANDS = (*(OTHER_COMMANDS if MEASURING else ()), ("snapshot-backup",))
+_UNPACK = "zstd -qdf stock.db.zst"
+PARSE = Floor("parse the YAML", f"{shlex.quote(sys.executable)} -c \"import yaml; yaml.safe_load(open('demo.yaml'))\"")
+STATUS = Floor("`etcdctl endpoint status`", "etcdctl endpoint status --cluster")
+#: It fails, after etcdctl's timeout for the host that is off.
+STATUS_WITH_TIMEOUT = Floor(STATUS.description, f"! {STATUS.script}")
+OWN_STATUS = Floor("`etcdctl endpoint status` of the survivor", "etcdctl endpoint status")
+HASHES = Floor("`etcdctl endpoint status`, `hashkv`", f"{STATUS.script} && etcdctl endpoint hashkv --cluster")
+GET = Floor("`etcdctl get`", f"etcdctl get {CHANGING_KEY}")
+SAVE = Floor("`etcdctl snapshot save`", "etcdctl snapshot save saved.db")
+LIST = Floor("`ls`", "ls -lR backups")
+TAIL = Floor("`tail`", "tail -n 200 */var/log/etcd.log")
+UNPACK = Floor("`zstd -d`", _UNPACK)
+OPEN = Floor("`zstd -d`, `etcdutl snapshot status`", f"{_UNPACK} && etcdutl snapshot status stock.db")
+RESTORE = Floor(
+    "`zstd -d`, `etcdutl snapshot restore`", f"{_UNPACK} && etcdutl snapshot restore stock.db && rm -r default.etcd"
+)
+LIST_BUCKET = Floor("list the bucket with `curl`", _CURL)
+UPLOAD = Floor("`etcdctl snapshot save`, `curl`", f"{SAVE.script} && {_CURL}/stock.db -T saved.db")
+DOWNLOAD = Floor("download it with `curl`", f"{_CURL}/stock.db")
 
 
-def fill(members: LoopbackCluster) -> None:
-    pki = members.root / "operator"
-    url = members.cluster.host(NAMES[0]).client_url
-    with connect_etcd(url, pki / "ca.crt", pki / "client.crt", pki / "client.key", 30.0) as client:
-        number = 0
-        while number % 100 or client.status().db_bytes < BYTES:
-            client.put(b"/registry/pods/%06d" % number, json_value(number))
-            number += 1
+class Case(NamedTuple):
+    """A command to time.
+
+    Args:
+        words: What follows ``etcd-flows``, with ``{}`` for the cluster file.
+        after: What happens to the data before each run.
+    """
+
+    words: str
+    floor: Floor
+    in_prefect: bool = False
+    exit_code: int = 0
+    after: Literal["", "write", "compaction"] = ""
+
+    @property
+    def description(self) -> str:
+        return f"`{self.words.replace(' {}', '')}`" + (", after a compaction" if self.after == "compaction" else "")
 
 
-def time_command(argv: list[str], directory: Path, environ: Mapping[str, str]) -> Timing:
-    def cpu() -> float:
-        usage = resource.getrusage(resource.RUSAGE_CHILDREN)
-        return usage.ru_utime + usage.ru_stime
+CHECK = Case("check-cluster {}", HASHES)
+BACKUP = Case("snapshot-backup {}", SAVE, after="write")
+FETCH = Case("snapshots fetch {} latest fetched.db", UNPACK)
+DRILL = Case("restore-drill {}", RESTORE)
+RESTORE_PLAN = Case("disaster-restore {} --snapshot latest --plan", OPEN)
 
-    before, started = cpu(), time.monotonic()
-    result = subprocess.run(argv, cwd=directory, env=environ, capture_output=True, text=True, check=False)
-    assert result.returncode in (0, 2, 3), result.stderr
-    return Timing(time.monotonic() - started, cpu() - before)
+SMALL_CASES = (
+    BACKUP._replace(in_prefect=True),
+    CHECK._replace(in_prefect=True),
+    Case("status {}", HASHES),
+    Case("validate {}", PARSE),
+    Case("doctor {}", STATUS),
+    Case("preflight-cluster {}", STATUS),
+    Case("locks {}", STATUS),
+    Case("logs {}", TAIL),
+    Case("etcdctl {} -- endpoint status --cluster", STATUS),
+    Case(f"history {{}} {CHANGING_KEY}", GET),
+    Case("snapshots list {}", LIST),
+    Case("snapshots show {} latest", LIST),
+    Case(f"snapshots get {{}} latest {CHANGING_KEY}", RESTORE),
+    FETCH,
+    Case("verify-snapshots {} --snapshot latest", OPEN),
+    DRILL,
+    Case("restores list {}", LIST),
+    Case("bootstrap-cluster {} --plan", STATUS),
+    Case("upgrade-cluster {} --plan", STATUS),
+    Case("maintain-cluster {} --all --plan", STATUS),
+    Case("renew-certificates {} --all --plan", STATUS),
+    Case(f"replace-member {{}} {NAMES[-1]} --plan", STATUS),
+    Case("prune-snapshots {} --plan", LIST),
+    Case(f"restore-keys {{}} --from latest --key {CHANGING_KEY} --plan", RESTORE),
+    RESTORE_PLAN,
+    BACKUP._replace(after="compaction"),
+)
+SSH_CASES = (BACKUP, CHECK)
+HOST_OFF_CASES = (Case("check-cluster {}", STATUS_WITH_TIMEOUT, exit_code=1), BACKUP)
+NO_QUORUM_CASES = (
+    Case("check-cluster {}", OWN_STATUS, in_prefect=True, exit_code=1),
+    Case("status {}", OWN_STATUS, exit_code=1),
+    Case("disaster-restore {} --plan", SAVE),
+    Case("snapshot-backup {}", SAVE),
+)
+#: Members of this size are not asked for hashes, so each backup compares keys, as a small one does after a compaction.
+LARGE_CASES = (BACKUP, CHECK._replace(floor=STATUS), FETCH, DRILL, RESTORE_PLAN)
+BUCKET_CASES = (
+    BACKUP._replace(floor=UPLOAD),
+    CHECK._replace(floor=LIST_BUCKET),
+    Case("snapshots list {}", LIST_BUCKET),
+    FETCH._replace(floor=DOWNLOAD),
+    RESTORE_PLAN._replace(floor=DOWNLOAD),
+)
 
 
-def test_command_costs_are_measured_with_and_without_a_server(
+@dataclass(frozen=True)
+class Operator:
+    """Runs commands and scripts in the directory of a cluster file."""
+
+    file: Path
+    environ: Mapping[str, str]
+
+    @cached_property
+    def cluster(self) -> Cluster:
+        return load_cluster(self.file).cluster
+
+    def run_case(self, case: Case, **environ: str) -> TerminalRun:
+        if case.after:
+            write(self.cluster, compacts=case.after == "compaction")
+        self.file.with_name("fetched.db").unlink(missing_ok=True)
+        argv = [*CLI, *case.words.format(self.file.name).split()]
+        run = time_on_terminal(argv, self.file.parent, {**self.environ, **environ})
+        assert run.exit_code == case.exit_code, f"{case.words}\n{run.screen}"
+        return run
+
+    def run_script(self, script: str) -> TerminalRun:
+        """Run a script that has etcdutl, and an etcdctl for the first member."""
+        files = get_operator_client_files(self.cluster)
+        environ = {
+            "PATH": f"{ensure_binaries(VERSIONS[0])}:{self.environ['PATH']}",
+            "ETCDCTL_ENDPOINTS": self.cluster.hosts[0].client_url,
+            "ETCDCTL_CACERT": str(files.ca),
+            "ETCDCTL_CERT": str(files.cert),
+            "ETCDCTL_KEY": str(files.key),
+        }
+        run = time_on_terminal(["sh", "-c", script], self.file.parent, {**self.environ, **environ})
+        assert run.exit_code == 0, f"{script}\n{run.screen}"
+        return run
+
+    def prepare_data(self, mib: int) -> None:
+        """Fill the cluster, back it up, and write the snapshot that floors read."""
+        fill(self.cluster, mib)
+        if MEASURING:
+            self.run_case(BACKUP)
+            self.run_script("etcdctl snapshot save stock.db && zstd -q stock.db")
+
+
+#: The name of a situation, the operator in it, and the commands to time until the next one is asked for.
+Situations = Generator[tuple[str, Operator, Sequence[Case]], None, None]
+
+
+def small_cluster(mirror: Path, environ: dict[str, str]) -> Situations:
+    with run_loopback_cluster(mirror, VERSIONS[0], environ) as members:
+        demo.list_signing_key(members.file)
+        operator = Operator(members.file, members.environment())
+        operator.prepare_data(SMALL_MIB)
+        yield "small", operator, SMALL_CASES
+        lose_quorum(members)
+        yield "small, no quorum", operator, NO_QUORUM_CASES
+
+
+def large_cluster(mirror: Path, environ: dict[str, str]) -> Situations:
+    with run_loopback_cluster(mirror, VERSIONS[0], environ) as members:
+        demo.list_signing_key(members.file)
+        operator = Operator(members.file, members.environment())
+        operator.prepare_data(LARGE_MIB)
+        yield "large", operator, LARGE_CASES
+
+
+def distant_store(mirror: Path, s3: S3Server) -> Situations:
+    bucket = s3.make_bucket()
+    with (
+        fault_proxy(s3.endpoint, s3.owner) as proxy,
+        run_cluster_with_bucket(mirror, proxy.endpoint, bucket, s3.owner) as members,
+    ):
+        extend_history(members, s3, bucket, STORED_SNAPSHOTS)
+        operator = Operator(members.file, members.environment() | {"BUCKET_URL": f"{proxy.endpoint}/{bucket}"})
+        operator.prepare_data(SMALL_MIB)
+        proxy.add(delay=STORE_DELAY_SECONDS)
+        yield "small, distant store", operator, BUCKET_CASES
+
+
+def cluster_with_ssh(product: ClusterCli) -> Situations:
+    """Members on loopback share one machine, so none of their hosts can be off."""
+    hosts = product.lab.boot_fresh_hosts(3)
+    product.write_cluster_file(hosts, snapshots=product.snapshot_settings)
+    product.bootstrap()
+    operator = Operator(product.file, product.environment())
+    operator.prepare_data(SMALL_MIB)
+    yield "small, SSH", operator, SSH_CASES
+    hosts[-1].power_cut()
+    hosts[-1].disconnect()
+    with connect_first_member(operator.cluster) as client:
+        client.newest_revision()  # waits for the election
+    yield "small, SSH, one host off", operator, HOST_OFF_CASES
+    product.lab.boot_fresh_hosts(0)
+
+
+def measure_rows(situation: str, operator: Operator, cases: Sequence[Case], api_url: str) -> Iterator[str]:
+    """Yield the row of each case. Commands and floors take turns."""
+    runs = defaultdict[object, list[TerminalRun]](list)
+    for _ in range(RUNS):
+        for floor in dict.fromkeys(case.floor for case in cases):
+            runs[floor].append(operator.run_script(floor.script))
+        for case in cases:
+            runs[case].append(operator.run_case(case))
+            if case.in_prefect and api_url:
+                runs[case, "Prefect"].append(operator.run_case(case, PREFECT_API_URL=api_url))
+    for case in cases:
+        seconds, floor_seconds = (median(run.wall for run in runs[key]) for key in (case, case.floor))
+        in_prefect = runs[case, "Prefect"]
+        cells = (
+            situation,
+            case.description,
+            f"{seconds:.1f}",
+            f"{median(run.cpu for run in runs[case]):.1f}",
+            f"{median(run.silence for run in runs[case]):.1f}",
+            f"{median(run.wall for run in in_prefect):.1f}" if in_prefect else "",
+            case.floor.description,
+            f"{floor_seconds:.2f}",
+            f"{seconds / floor_seconds:.1f} ×",
+        )
+        yield f"| {' | '.join(cells)} |"
+
+
+@pytest.mark.timeout(3600)
+@pytest.mark.usefixtures(*(["lab"] if MEASURING else ["tmp_path"]))
+def test_each_command_is_timed_next_to_its_floor(
     request: pytest.FixtureRequest, etcd_release_dir: Path, tmp_path: Path
 ) -> None:
-    with run_loopback_cluster(etcd_release_dir, VERSIONS[0], {"PREFECT_HOME": str(tmp_path)}) as members:
-        fill(members)
-        if MEASURING:
-            members.run("snapshot-backup")  # for the plan of a restore
-        serverless_environ = members.environment()
-        environs = {"": serverless_environ}
-        if MEASURING:
-            environs[WITH_SERVER] = serverless_environ | {"PREFECT_API_URL": request.getfixturevalue("server").url}
-        file = members.root / "stock.db"
-        save = f"{etcdctl_command_line(members.cluster.host(NAMES[0]), timeout=60)} snapshot save {file}"
-        scripts = {SAVE: save, USUAL: f"{save} && zstd -q -f -3 {file}"}
-        work = {
-            name: partial(time_command, ["sh", "-c", script], members.root, serverless_environ)
-            for name, script in scripts.items()
-        }
-        for words, (suffix, environ) in product(COMMANDS, environs.items()):
-            argv = [*CLI, words[0], str(members.file), *words[1:]]
-            work[" ".join(words) + suffix] = partial(time_command, argv, members.root, environ)
-        timings: dict[str, list[Timing]] = {name: [] for name in work}
-        for _ in range(RUNS):
-            for name, run in work.items():
-                timings[name].append(run())
-        size = file.stat().st_size
-    for name, values in timings.items():
-        print(format_timings(name, values))
-    product_runs, floor, alternatives = (
-        {name: wall_seconds(timings[name]) for name in names}
-        for names in ([f"snapshot-backup{suffix}" for suffix in environs], [SAVE], [USUAL])
-    )
-    publish_figure(
-        Figure("Backup of a small cluster to a directory", f"{size / 1e6:.0f} MB", product_runs, floor, alternatives)
+    environ, api_url, rows = {"PREFECT_HOME": str(tmp_path)}, "", list[str]()
+    clusters = [small_cluster(etcd_release_dir, environ)]
+    if MEASURING:
+        api_url = request.getfixturevalue("server").url
+        clusters += [
+            cluster_with_ssh(request.getfixturevalue("make_product")()),
+            distant_store(etcd_release_dir, request.getfixturevalue("running_s3")),
+            large_cluster(etcd_release_dir, environ),
+        ]
+    for situations in clusters:
+        with closing(situations):
+            for situation, operator, cases in situations:
+                rows += measure_rows(situation, operator, cases if MEASURING else cases[:1], api_url)
+    publish_section(
+        "All commands",
+        [
+            f"Three members with {SMALL_MIB} MiB (small) or {LARGE_MIB} MiB (large), on loopback unless they have SSH. "
+            "The values are pieces of source code, with a mean of 1.4 KB. Without a quorum, two members have lost "
+            f"their data. The store is a directory; the distant one is a bucket with {STORED_SNAPSHOTS} encrypted "
+            f"backups that responds after {STORE_DELAY_SECONDS * 1000:.0f} ms. Commands run on a terminal, and the "
+            "silence is the longest time in which nothing moves there. On loopback, CPU seconds include the scripts "
+            f"on the hosts. Medians of {RUNS}; {describe_machine()}.\n",
+            "| cluster | command | seconds | CPU seconds | silence | in Prefect | floor | its seconds | ratio |",
+            "|---|---|---|---|---|---|---|---|---|",
+            *rows,
+        ],
     )

@@ -18,11 +18,11 @@ from tests.support.bench.backup_history import (
     KEEP_ALL,
     extend_history,
     get_cache_file,
-    lose_all_data,
     run_cluster_with_bucket,
 )
 from tests.support.bench.figures import describe_machine, publish_section
 from tests.support.bench.measure import MEASURING, RUNS, Meter
+from tests.support.bench.situations import lose_data
 from tests.support.etcd.loopback import CLI, NAMES, LoopbackCluster
 from tests.support.s3.fixtures import running_s3
 from tests.support.s3.proxy import FaultProxy, fault_proxy
@@ -80,7 +80,7 @@ def measure_commands(
     members.file.write_text(members.file.read_text().replace(KEEP_ALL, f"last: {kept_count}"))
     yield REMOVING_BACKUP, measure("snapshot-backup", runs=1)
     assert proxy.find_requests("DELETE"), "retention has removed a snapshot"
-    lose_all_data(members)
+    lose_data(members)
     yield "`disaster-restore --plan`, after all data is lost", measure("disaster-restore --plan")
     yield f"`{latest}`, without the cache", measure(latest, has_cache=False)
 

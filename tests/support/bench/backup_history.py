@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import http.client
 import json
-import shutil
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
@@ -118,11 +117,3 @@ def _upload_anonymously(server: S3Server, bucket: str, objects: Mapping[str, byt
 
     with ThreadPoolExecutor(_WRITERS) as writers:
         list(writers.map(upload_share, range(_WRITERS)))
-
-
-def lose_all_data(members: LoopbackCluster) -> None:
-    """Stop all members, and empty their data directories."""
-    demo.stop_processes_under(members.root)
-    for host in members.cluster.hosts:
-        for directory in Path(host.paths.data_dir).iterdir():
-            shutil.rmtree(directory)

@@ -18,8 +18,8 @@ INTRODUCTION = """\
 `make bench` writes this page, with a section for each benchmark that has run. Each figure stands next to its
 **floor**, the least work that gives the same result, and next to what people do **instead**. They take turns on one
 machine, whose containers are the hosts, so ratios say more than seconds. Those of etcd-flows include the start of
-Python and all checks, without a Prefect server. The load is the machine's average over the last five minutes, and
-includes the benchmark itself.
+Python and all checks, without a Prefect server unless one is named. The load is the machine's average over the last
+five minutes, and includes the benchmark itself.
 """
 
 #: Seconds of each run, by the description of the method.
