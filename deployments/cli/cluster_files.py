@@ -11,12 +11,13 @@ from pathlib import Path
 import click
 
 from deployments.cli.output import print_message
-from deployments.service.layout import INSTALLED_COMMAND, is_service_account, is_service_file
+from deployments.service.layout import INSTALLED_COMMAND, is_service_file
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.current_cluster import use_cluster
 from tasks.base.config.load import FOREIGN_FILE_HINT, load_cluster
 from tasks.base.config.ownership import describe_foreign_control
 from tasks.base.config.secrets import set_secret_block_reader
+from tasks.base.local.service_account import is_service_account
 from tasks.base.output.units import replace_unprintable
 from tasks.errors import EtcdFlowsError, InputError, raise_if_errors
 

@@ -20,7 +20,6 @@ from pathlib import Path
 
 from deployments.service.file_values import ClusterText, NamedPath
 from deployments.service.layout import (
-    ACCOUNT_NAME,
     CLUSTERS_DIR,
     SERVICE_HOME,
     find_foreign_link,
@@ -52,6 +51,7 @@ from tasks.base.config.problems import KeyPath
 from tasks.base.config.secrets import SecretRef, resolve_secret
 from tasks.base.config.values import PathContext
 from tasks.base.config.yaml_reader import format_yaml_value
+from tasks.base.local.service_account import ACCOUNT_NAME
 from tasks.base.local.state_dir import make_private_dir
 from tasks.errors import EtcdFlowsError, InputError, Refused
 from tasks.machines.hosts.unit_text import quote_unit_word

@@ -22,7 +22,6 @@ from deployments.service.environment import collect_variables, plan_variables
 from deployments.service.file_values import ClusterText
 from deployments.service.handover import Handover, plan_cluster_file, plan_named_paths, read_cluster
 from deployments.service.layout import (
-    ACCOUNT_NAME,
     CLUSTERS_DIR,
     CONFIG_DIR,
     SECRETS_FILE,
@@ -52,6 +51,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.config.load import ClusterFileError, load_cluster, parse_cluster
 from tasks.base.config.values import PathContext
 from tasks.base.local.durable import remove_durably
+from tasks.base.local.service_account import ACCOUNT_NAME
 from tasks.base.messages import Command, Message, Wording
 from tasks.errors import Refused, raise_if_errors
 

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import os
-import pwd
 import stat
 from pathlib import Path
 
-ACCOUNT_NAME = "etcd-flows"
 #: The account's home: Prefect's database, the state directories, its SSH key. Root reads and writes there only as it.
 SERVICE_HOME = Path("/var/lib/etcd-flows-operator")
 #: A directory for each installed version. Not /opt/etcd-flows, which has the programs for monitoring.
@@ -28,14 +26,6 @@ UNVERIFIED_DIR = CONFIG_DIR / "unverified"
 
 #: The unit sees none of these (``ProtectHome``), or has its own (``PrivateTmp``).
 _HIDDEN_DIRS = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa: S108
-
-
-def is_service_account() -> bool:
-    """Whether this process runs as the service."""
-    try:
-        return pwd.getpwnam(ACCOUNT_NAME).pw_uid == os.geteuid()
-    except KeyError:
-        return False
 
 
 def is_hidden_from_unit(path: Path) -> bool:

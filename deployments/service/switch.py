@@ -16,7 +16,6 @@ from pathlib import Path
 import click
 
 from deployments.service.layout import (
-    ACCOUNT_NAME,
     CLUSTERS_DIR,
     CONFIG_DIR,
     INSTALLED_COMMAND,
@@ -25,9 +24,9 @@ from deployments.service.layout import (
     SERVICE_HOME,
     WORKER_FILE,
     find_service_file,
-    is_service_account,
     is_service_file,
 )
+from tasks.base.local.service_account import ACCOUNT_NAME, is_service_account
 from tasks.base.messages import Command, Message
 from tasks.errors import InputError, Refused
 

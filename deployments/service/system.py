@@ -11,8 +11,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-from deployments.service.layout import ACCOUNT_NAME, SERVICE_HOME
+from deployments.service.layout import SERVICE_HOME
 from tasks.base.local.durable import fsync_directory
+from tasks.base.local.service_account import ACCOUNT_NAME
 from tasks.base.local.state_dir import make_private_dir, write_file_atomically
 from tasks.errors import EtcdFlowsError
 

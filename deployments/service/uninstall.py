@@ -16,7 +16,6 @@ from deployments.service.file_values import ClusterText
 from deployments.service.handover import choose_writer
 from deployments.service.install import ServicePlan
 from deployments.service.layout import (
-    ACCOUNT_NAME,
     CLUSTERS_DIR,
     COMMAND_LINK,
     CONFIG_DIR,
@@ -37,6 +36,7 @@ from deployments.service.unit import UNITS, plan_unit_removal
 from tasks.base.config.load import load_cluster
 from tasks.base.config.values import PathContext
 from tasks.base.local.durable import remove_durably, rename_durably
+from tasks.base.local.service_account import ACCOUNT_NAME
 from tasks.errors import EtcdFlowsError
 
 

@@ -9,7 +9,6 @@ from functools import partial
 from pathlib import Path
 
 from deployments.service.layout import (
-    ACCOUNT_NAME,
     CLUSTERS_DIR,
     CURRENT_PROGRAM,
     INSTALLED_COMMAND,
@@ -19,6 +18,7 @@ from deployments.service.layout import (
 )
 from deployments.service.system import ServiceStep, run_system_program, write_root_file
 from tasks.base.local.durable import remove_durably
+from tasks.base.local.service_account import ACCOUNT_NAME
 from tasks.errors import EtcdFlowsError
 
 _UNITS_DIR = Path("/etc/systemd/system")

@@ -13,6 +13,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache
 
+from tasks.base.config.current_cluster import get_current_cluster
+from tasks.base.local.service_account import is_service_account
+from tasks.base.messages import Command, Message, Wording
 from tasks.errors import (
     AccessDenied,
     CommandFailed,
@@ -89,7 +92,7 @@ def is_transient_host_error(error: BaseException) -> bool:
 
 
 def _host_error(
-    target: SshTarget, reason: str, remedy: str, error_type: type[HostError] = HostUnreachable
+    target: SshTarget, reason: str, remedy: Wording, error_type: type[HostError] = HostUnreachable
 ) -> HostError:
     error = error_type(f"{target.endpoint}: {reason}", host=target.host, remedy=remedy)
     error.reason = to_single_line(reason)
@@ -154,10 +157,15 @@ def _login_error(error: BaseException, target: SshTarget) -> EtcdFlowsError:
     if re.search("timeout|timed out|transport shut down|saw eof", str(error).lower()):
         reason = f"the connection broke during authentication ({error})"
         return _host_error(target, reason, "see sshd's log on the host; then run again")
-    remedy = (
+    remedy: Wording = (
         f"check ssh.user and put the public key in {target.user}'s ~/.ssh/authorized_keys, or set ssh.key, "
         "ssh.agent or ssh.password; sshd's log shows the reason"
     )
+    if is_service_account() and (cluster := get_current_cluster()):
+        install = Command("service install", cluster=cluster).in_backticks
+        remedy = Message(
+            "if the host is new or was reinstalled, give the service access: ", install, ". Otherwise, ", remedy
+        )
     return _host_error(
         target, f"login as {target.user} was refused; {_describe_auth_methods(target, error)}", remedy, AccessDenied
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import getpass
 import os
 import socket
 import stat
@@ -14,6 +15,7 @@ import pytest
 
 from tasks.base.config.cluster import Host
 from tasks.base.config.secrets import SecretRef
+from tasks.base.local import service_account
 from tasks.errors import AccessDenied, EtcdFlowsError, HostUnreachable, InputError
 from tasks.machines.ssh.errors import is_transient_host_error
 from tasks.machines.ssh.shell import open_shell
@@ -43,6 +45,13 @@ def assert_refused(host: Host, kind: type[EtcdFlowsError], *words: str) -> EtcdF
 
 def test_login_with_a_key_succeeds(sshd: Sshd) -> None:
     assert run_echo(sshd.host()) == "hello"
+
+
+def test_the_service_is_told_how_to_get_access_to_a_new_host(
+    sshd: Sshd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(service_account, "ACCOUNT_NAME", getpass.getuser())
+    assert_refused(sshd.host(key=generate_key(tmp_path / "other")), AccessDenied, "`etcd-flows service install ")
 
 
 def test_a_refused_login_names_the_methods_that_were_tried(sshd: Sshd, tmp_path: Path) -> None:
