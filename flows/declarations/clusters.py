@@ -61,7 +61,7 @@ class BootstrapCluster(FlowOptions):
         unfinished_work="some hosts may not match the cluster file yet",
     )
     plan_only: bool = plan_only_option()
-    confirm: str = confirm_option("no setting goes back to an earlier value, and no client can lose access")
+    confirm: str = confirm_option("no setting reverts to an earlier value, and no client can lose access")
     from_snapshot: str = option(
         f"Start with the data of this snapshot: {SNAPSHOT_SELECTOR_HELP}, or the path of a file from `etcdctl "
         "snapshot save` on the "

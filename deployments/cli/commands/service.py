@@ -79,7 +79,7 @@ def run_service_install(clusters: Sequence[str], *, plan_only: bool) -> int:
 def run_service_uninstall(*, plan_only: bool) -> int:
     """Remove the service, and keep all keys and backups.
 
-    Each cluster's file, state and backups go back to the user who has installed it. The clusters keep running, but
+    Each cluster's file, state and backups return to the user who has installed it. The clusters keep running, but
     nothing backs them up or renews their certificates any more.
     """
     _check_systemd_runs()

@@ -50,7 +50,7 @@ def describe_reverted_settings(cluster: Cluster, facts: Mapping[str, HostFacts],
     ]
     if not changes:
         return ""
-    return f"the cluster file may be outdated: it goes back to earlier settings ({'; '.join(dict.fromkeys(changes))})"
+    return f"the cluster file may be outdated: it reverts to earlier settings ({'; '.join(dict.fromkeys(changes))})"
 
 
 def _list_reverted_settings(host: Host, facts: HostFacts, files: Iterable[FileWrite]) -> list[SettingChange]:

@@ -163,7 +163,7 @@ def list_risks(state: ClusterState, plan: Plan, users: UserPlan) -> list[Refused
     """Return the reasons to refuse a plan that is not confirmed."""
     risks, confirm = list[Refused](), Options("--confirm", state.cluster.name)
     if reverted := describe_reverted_settings(state.cluster, state.facts, plan.steps):
-        remedy = Message("get the current cluster file; or, to go back to these settings, run again with ", confirm)
+        remedy = Message("get the current cluster file; or, to revert to these settings, run again with ", confirm)
         risks.append(Refused(reverted, remedy=remedy))
     if users.lockouts:
         steps = "; ".join(step.summary for step in users.lockouts)
