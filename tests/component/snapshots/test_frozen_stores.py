@@ -148,7 +148,6 @@ def test_the_cluster_file_and_the_ca_are_recovered_from_a_bundle(store: FrozenSt
 )
 def test_the_certificates_that_are_in_use_are_known(store: FrozenStore) -> None:
     cluster = load_cluster(store.operator.file).cluster
-    certificates = read_issued_certificates(
-        replace(cluster, pki=replace(cluster.pki, state_dir=store.operator.root / "state"))
-    )
+    pki = cluster.pki.model_copy(update={"state_dir": store.operator.root / "state"})
+    certificates = read_issued_certificates(replace(cluster, pki=pki))
     assert ([record.name for record in certificates.in_use], certificates.errors) == (["billing"], [])

@@ -20,6 +20,7 @@ from tests.support.cli.terminal import draw_screen, run_on_terminal
 def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     now = [1000.0]
     monkeypatch.setattr("time.monotonic", lambda: now[0])
+    monkeypatch.setattr("threading.Timer.start", lambda _timer: None)  # it would go off by the real clock
     return now
 
 
