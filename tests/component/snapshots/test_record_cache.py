@@ -161,6 +161,14 @@ def test_a_backup_finds_the_last_seen_snapshot_without_a_listing(site: Site) -> 
     assert len(site.proxy.requests) == site.count_record_reads() == 1
 
 
+def test_a_snapshot_that_is_recorded_by_its_second_is_found_without_listing_the_others(site: Site) -> None:
+    second = add_stored_snapshot(site.store, datetime.now(UTC)).id.partition("-")[0]
+    site.store.record.remember(second)
+    site.proxy.requests.clear()
+    assert find_vanished_snapshot(site.store, TRUSTED) is None
+    assert len(site.proxy.find_requests("GET", second)) == len(site.proxy.requests) == 2
+
+
 def test_the_name_of_a_snapshot_is_checked_without_reading_a_record(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:

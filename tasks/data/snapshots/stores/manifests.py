@@ -31,18 +31,23 @@ def parse_manifest(key: str, data: bytes, trusted: str | None, cluster_name: str
     return manifest
 
 
-def list_manifest_ids(store: SnapshotStore) -> list[str]:
-    """Return the ids in the names of a store's manifests, which are not read."""
-    return list(filter(None, (parse_manifest_id(info.key) for info in collect_listing(store.list("manifests/")))))
+def list_manifest_ids(store: SnapshotStore, prefix: str = "") -> list[str]:
+    """Return the ids with this prefix in the names of a store's manifests, which are not read."""
+    listed = collect_listing(store.list(f"manifests/{prefix}"))
+    return list(filter(None, (parse_manifest_id(info.key) for info in listed)))
 
 
 def find_vanished_snapshot(store: SnapshotStore, trusted: str | None) -> LastSeenSnapshot | None:
     """Return the newest snapshot that this machine has seen in a store, if the store has neither it nor a newer one.
 
-    Usually reads only that manifest, and lists nothing.
+    Usually reads only that manifest, and lists no others.
     """
     recorded = store.record.newest
-    if recorded is None or (is_snapshot_id(recorded.id) and _has_signed_manifest(store, recorded.id, trusted)):
+    if recorded is None:
+        return None
+    # A backup that was uploaded within the second of its start is recorded by that second only.
+    recorded_ids = [recorded.id] if is_snapshot_id(recorded.id) else list_manifest_ids(store, recorded.id)
+    if any(_has_signed_manifest(store, snapshot_id, trusted) for snapshot_id in recorded_ids):
         return None
     newer_ids = sorted((listed_id for listed_id in list_manifest_ids(store) if listed_id > recorded.id), reverse=True)
     if any(_has_signed_manifest(store, snapshot_id, trusted) for snapshot_id in newer_ids):
