@@ -30,6 +30,8 @@ from tasks.machines.timelines.record import StateFile, Timeline, timeline_data_d
 
 #: Seconds for a member to stop before it is killed, if its data is stored or given up.
 HELD_MEMBER_KILL_SECONDS = 1.0
+#: The same for one that can't have accepted a write for some time, and so has nothing left to commit.
+IDLE_MEMBER_KILL_SECONDS = 0.2
 
 _CHECK_STATE_UNCHANGED_SCRIPT = """
 now=$(printf %s "$(cat -- "$state" 2>/dev/null)" | sha256sum)
@@ -95,15 +97,15 @@ class StopAndHoldMember(WriteStateFile):
     """Hold a member in its state file, then stop it, so that nothing starts it in between.
 
     Args:
-        may_kill: Whether etcd may be killed if it does not stop soon (design.md#outage).
+        kill_after: Seconds after which etcd is killed; None to wait until it has stopped (design.md#outage).
     """
 
-    may_kill: bool = False
+    kill_after: float | None = None
 
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Hold and stop the member."""
         super().apply(shell, host, context)
-        script = get_host_kind(host).hold_script(HELD_MEMBER_KILL_SECONDS if self.may_kill else None)
+        script = get_host_kind(host).hold_script(self.kill_after)
         shell.run(script, timeout=SERVICE_STOP_SECONDS + 60, what="stopping etcd")
 
 
@@ -251,18 +253,18 @@ def build_state_file(
 
 
 def plan_stop_and_hold(
-    host: Host, facts: HostFacts, previous: StateFile | None, held: StateFile, *, may_kill: bool
+    host: Host, facts: HostFacts, previous: StateFile | None, held: StateFile, *, kill_after: float | None
 ) -> Step:
     """Stop a member, and make sure that nothing starts it.
 
     Args:
         previous: Its state file when the step runs, which the plan may write first; None if it has none.
         held: The state file that replaces it.
-        may_kill: See :class:`StopAndHoldMember`.
+        kill_after: See :class:`StopAndHoldMember`.
     """
     reason = "it is running" if facts.service.running else "it must not start automatically"
     before = previous.to_bytes().decode() if previous and previous != get_state_file(facts) else facts.state
-    action = StopAndHoldMember(held, before, may_kill)
+    action = StopAndHoldMember(held, before, kill_after)
     return Step(host.name, "hold", "stop and hold etcd: not even a reboot starts it", action, reason, destructive=True)
 
 

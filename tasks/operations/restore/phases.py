@@ -17,7 +17,13 @@ from tasks.data.snapshots.capture.tasks import take_snapshot
 from tasks.data.snapshots.download.pending_changes import upload_pending_changes
 from tasks.machines.install.actions import StartMember
 from tasks.machines.install.binaries import plan_install_etcd, plan_version_switch
-from tasks.machines.install.data_dirs import WriteStateFile, build_state_file, plan_stop_and_hold
+from tasks.machines.install.data_dirs import (
+    HELD_MEMBER_KILL_SECONDS,
+    IDLE_MEMBER_KILL_SECONDS,
+    WriteStateFile,
+    build_state_file,
+    plan_stop_and_hold,
+)
 from tasks.machines.install.host_steps import plan_readiness_check, plan_system_user, plan_write_config
 from tasks.machines.install.liveness import plan_liveness_check
 from tasks.machines.plans.model import Phase, RunContext, Step
@@ -144,14 +150,19 @@ def run_hooks_before_stop(restore: Restore) -> Phase:
 
 def stop_and_hold_all_members(restore: Restore) -> Phase:
     """Stop all members in parallel. A hold keeps each from being started on its previous data, even by a reboot."""
-    # Otherwise, each database is compared with the restored data next, and has to have the last writes for that.
-    may_kill = restore.request.choice.is_explicit or not restore.may_accept_writes
-    steps = []
+    kill_after, steps = _choose_kill_delay(restore), list[Step]()
     for host in restore.start_order:
         facts, previous = restore.state.facts[host.name], restore.previous_state_files.get(host.name)
         if held := restore.held_state_files.get(host.name):
-            steps.append(plan_stop_and_hold(host, facts, previous, held, may_kill=may_kill))
+            steps.append(plan_stop_and_hold(host, facts, previous, held, kill_after=kill_after))
     return host_phase("stop-member", "stop all members", steps, milestone=Milestone.STOPPED)
+
+
+def _choose_kill_delay(restore: Restore) -> float | None:
+    if not restore.may_accept_writes:
+        return IDLE_MEMBER_KILL_SECONDS
+    # Unless the data was named, each database is compared with it next, and has to have the last writes for that.
+    return HELD_MEMBER_KILL_SECONDS if restore.request.choice.is_explicit else None
 
 
 def verify_no_newer_data(restore: Restore) -> Phase:

@@ -15,7 +15,7 @@ from tasks.data.snapshots.capture.tasks import SavedSnapshot
 from tasks.errors import CommandFailed, EtcdFlowsError, HostUnreachable
 from tasks.machines.etcd.errors import QuorumMissing
 from tasks.machines.etcd.members import MemberListEntry
-from tasks.machines.install.data_dirs import StopAndHoldMember
+from tasks.machines.install.data_dirs import IDLE_MEMBER_KILL_SECONDS, StopAndHoldMember
 from tasks.operations.restore.model import Restore
 from tasks.operations.restore.nearby_data import find_nearby_data
 from tasks.operations.restore.phases import stop_and_hold_all_members
@@ -81,7 +81,8 @@ def test_the_survivor_is_killed_only_if_it_can_not_accept_a_write(
     conditions: tuple[Condition, ...], *, may_kill: bool
 ) -> None:
     steps = stop_and_hold_all_members(make_restore(make_state(*conditions), named=False)).steps
-    assert {step.action.may_kill for step in steps if isinstance(step.action, StopAndHoldMember)} == {may_kill}
+    delays = {step.action.kill_after for step in steps if isinstance(step.action, StopAndHoldMember)}
+    assert delays == {IDLE_MEMBER_KILL_SECONDS if may_kill else None}
 
 
 @pytest.mark.parametrize(
