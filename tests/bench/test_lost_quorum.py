@@ -6,6 +6,7 @@ Each case can run alone, as with ``make bench ONLY='lost_quorum and small and re
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -24,6 +25,8 @@ from tests.support.cli.fixtures import MakeProduct
 pytestmark = [] if MEASURING else [pytest.mark.extended]
 
 ROUND_TRIP_MS, MBIT_PER_SECOND = 50, 50
+#: Between the disaster and the recovery. A member that is younger is watched until then, to see whether it stays up.
+REACTION_SECONDS = 4
 ETCD_FLOWS, BY_HAND = "`disaster-restore`", "`etcd --force-new-cluster`, then one learner at a time"
 
 
@@ -71,6 +74,7 @@ def test_restore_from_one_member_is_compared_with_the_way_by_hand(
         benchmark.lose_quorum(restarts_survivor=survivor == "restarted")
         if MEASURING:
             os.sync()
+            time.sleep(REACTION_SECONDS)
 
     for log in logs:
         lose_quorum()
