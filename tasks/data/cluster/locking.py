@@ -10,7 +10,7 @@ from typing import Generic, TypeVar
 
 from tasks.base.config.cluster import Cluster, Host
 from tasks.base.messages import Message
-from tasks.base.output.progress import emit
+from tasks.base.output.progress import emit, report_if_slow
 from tasks.base.output.units import plural
 from tasks.base.run import current_run
 from tasks.data.cluster.facts import gather_all_facts, member_fact_query
@@ -89,9 +89,10 @@ def host_lock(
     owner = new_lock_owner(current_run().id, flow, cluster_name, current_run().url)
     while True:
         try:
-            lock, outputs = acquire_cluster_lock(
-                hosts, owner, then=scripts, on_waiting=lambda text: emit("warning", text)
-            )
+            with report_if_slow("locking the hosts"):
+                lock, outputs = acquire_cluster_lock(
+                    hosts, owner, then=scripts, on_waiting=lambda text: emit("warning", text)
+                )
             break
         except LockHeld:
             raise
