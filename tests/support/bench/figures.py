@@ -19,7 +19,8 @@ INTRODUCTION = """\
 **floor**, the least work that gives the same result, and next to what people do **instead**. They take turns on one
 machine, whose containers are the hosts, so ratios say more than seconds. Those of etcd-flows include the start of
 Python and all checks, without a Prefect server unless one is named. The load is the machine's average over the last
-five minutes, and includes the benchmark itself.
+five minutes, and includes the benchmark itself. Sections with different dates are from different machines, so compare
+seconds only within a section.
 """
 
 #: Seconds of each run, by the description of the method.
