@@ -335,7 +335,7 @@ class CheckCluster(FlowOptions):
     )
     deep: bool = option(
         "Compare all data of the members with each other and with the newest snapshots, at any size. One member after "
-        "the other stalls its clients for about two seconds per GiB. The schedule does this once a day.",
+        "the other stalls its clients while it computes a hash. The schedule does this once a day.",
         False,
     )
 
