@@ -104,7 +104,10 @@ def test_the_remedy_repairs_a_member_with_different_data(scraped: ScrapedCluster
 
     scraped.prometheus.wait_until(refused, 60)
     report = members.run("check-cluster", code=1)
-    assert report["details"] == [f"{damaged}: it differs from that of the others (alarm CORRUPT)"]
+    # etcd's alarm may also name a healthy member, about which the report then has a line.
+    assert [line for line in report["details"] if line.startswith(NAMES)] == [
+        f"{damaged}: it differs from that of the others (alarm CORRUPT)"
+    ]
     advised_command = report["command"].split()
     assert advised_command[1:] == ["replace-member", str(members.file), damaged, "--confirm", "demo"], advised_command
     members.run("replace-member", *advised_command[3:])
