@@ -6,6 +6,7 @@ import json
 import shutil
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -14,7 +15,7 @@ import pytest
 import yaml
 
 from deployments.cli.commands import demo
-from tests.lab.system import wait_until
+from tests.lab.system import LabError, wait_until
 from tests.support.etcd.loopback import CLI
 from tests.support.ports import free_ports
 from tests.support.prefect.webhooks import Webhook
@@ -46,8 +47,11 @@ class Service:
         def read_state() -> Any:
             return self.site.request(f"/flow_runs/{run['id']}")["state"]
 
-        wait_until(f"the run is {names}", lambda: read_state()["name"] in names, 300)
-        return str(read_state()["message"])
+        with suppress(LabError):
+            wait_until(f"the run is {names}", lambda: read_state()["name"] in names, 120)
+        state = read_state()
+        assert state["name"] in names, f"{state['message']}\n{(self.site.directory / 'first.log').read_text()[-5000:]}"
+        return str(state["message"])
 
     def list_repairs(self) -> list[dict[str, Any]]:
         runs = [*self.site.runs("replace-member"), *self.site.runs("replace-member", started=False)]
@@ -122,7 +126,9 @@ def test_a_repair_waits_for_approval_and_ends_if_the_fault_has_gone(service: Ser
     service.wait_for_state(repair, "AwaitingApproval")
     service.check()
     assert len(service.list_repairs()) == 2, "a second check starts no second repair"
-    site.request(f"/flow_runs/{repair['id']}/resume", {"run_input": {"cluster": "real", "reason": "it is empty"}})
+    approval = {"run_input": {"cluster": "real", "reason": "it is empty"}}
+    response = site.request(f"/flow_runs/{repair['id']}/resume", approval)
+    assert response["status"] == "ACCEPT", response["details"]
     assert "etcd-02 is a full member now" in service.wait_for_state(repair, "Completed")
 
     service.empty("etcd-03")
