@@ -54,7 +54,7 @@ class Service:
         return str(state["message"])
 
     def list_repairs(self) -> list[dict[str, Any]]:
-        runs = [*self.site.runs("replace-member"), *self.site.runs("replace-member", started=False)]
+        runs = self.site.request("/flow_runs/filter", {"flows": {"name": {"any_": ["replace-member"]}}})
         return sorted((run for run in runs if run["deployment_id"]), key=lambda run: run["created"])
 
     def wait_for_message(self, text: str, count: int = 1) -> str:
