@@ -27,7 +27,7 @@ from tasks.machines.hosts.kinds import describe_log_location, get_host_kind
 from tasks.machines.hosts.kinds.base import MAX_SERVICE_RESTARTS
 from tasks.machines.hosts.service_logs import explain_service_failure
 from tasks.machines.install.actions import PROCESS_WORK_SCRIPT
-from tasks.machines.plans.model import PlainAction, RunContext
+from tasks.machines.plans.model import PlainAction, RunContext, fingerprint
 from tasks.machines.ssh.scripts import load_script, shell_assignments, shell_function
 from tasks.machines.ssh.shell import Shell
 from tasks.operations.shared_steps.member_list import MembershipChange, connect_running_member
@@ -162,6 +162,10 @@ class WaitForLearner(PlainAction):
     data_dir: str
     via: str
     idle_seconds: float
+
+    def fingerprint(self) -> str:
+        """See ``Action``. The directory is named after the time of the plan, so it does not count."""
+        return fingerprint("catch-up", self.via)
 
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Wait until the member has caught up.

@@ -19,6 +19,8 @@ from tasks.operations.membership.join import MemberJoin, prepare_join
 from tasks.operations.shared_steps.first_timeline import ClusterIdentity
 from tests.support.members.member_facts import CLUSTER
 
+_IDENTITY = ClusterIdentity(20261222010000, "uuid", "token")
+
 
 @cache
 def _create_authority() -> CertificateAuthority:
@@ -26,9 +28,10 @@ def _create_authority() -> CertificateAuthority:
         return create_ca(CLUSTER.pki.replace(state_dir=Path(directory) / "pki"), CLUSTER.name, datetime.now(UTC))
 
 
-def prepare_join_of(state: ClusterState, host_name: str, flow: str = "replace-member") -> MemberJoin:
+def prepare_join_of(
+    state: ClusterState, host_name: str, flow: str = "replace-member", identity: ClusterIdentity = _IDENTITY
+) -> MemberJoin:
     """Check as the flow does, for a host without a healthy member."""
-    identity = ClusterIdentity(20261222010000, "uuid", "token")
     join = prepare_join(flow, state, state.cluster.host(host_name), _create_authority(), identity)
     assert join, "it is a healthy member"
     return join

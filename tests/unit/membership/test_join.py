@@ -21,6 +21,7 @@ from tasks.machines.plans.model import Outcome, PhaseRecord, Plan
 from tasks.operations.membership.join_phases import check_quorum_without
 from tasks.operations.membership.learner import LearnerProgress, StallDetector
 from tasks.operations.monitoring.targets import PublishedMembers
+from tasks.operations.shared_steps.first_timeline import ClusterIdentity
 from tests.support.cli.outputs import assert_matches_schema
 from tests.support.members.join_plans import plan_join_of, prepare_join_of, recover_from
 from tests.support.members.member_facts import (
@@ -74,6 +75,13 @@ def test_a_member_is_removed_before_its_replacement_is_added_and_the_quorum_is_c
         "compare-members",
         "check-member",
     ]
+
+
+@pytest.mark.parametrize("condition", ["emptied", "new", "old", "corrupt", "damaged"])
+def test_the_run_that_follows_an_approval_has_the_same_plan(condition: Condition, tmp_path: Path) -> None:
+    state = with_store(make_cluster_state("runs", "runs", condition), tmp_path)
+    later_join = prepare_join_of(state, "etcd-03", identity=ClusterIdentity(20261223010000, "other", "other"))
+    assert plan_join(later_join).digest == plan_join_of(state, "etcd-03").digest
 
 
 def test_no_task_is_named_after_the_host_that_only_runs_etcdctl() -> None:
