@@ -1,6 +1,6 @@
 # Runs of flows in containers, for Prefect's work pools of the types docker and kubernetes: see docs/containers.md.
-FROM docker.io/library/debian:trixie-slim
-RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates git openssh-client python3-venv \
+FROM docker.io/library/python:3.15-slim-trixie
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates git openssh-client \
     && rm -rf /var/lib/apt/lists/*
 # Mounted, since a copy would stay in its layer, with any keys and secrets that are in the checkout.
 RUN --mount=type=bind,target=/src,rw python3 -m venv /opt/etcd-flows \

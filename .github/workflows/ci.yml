@@ -21,25 +21,11 @@ jobs:
         with:
           persist-credentials: false
           fetch-depth: 0  # a test runs the code of 0.1.0
+      - uses: actions/setup-python@v5
+        with:
+          python-version-file: .python-version
       # Some tests get their programs from conda-forge.
       - uses: mamba-org/setup-micromamba@v2
       # As root, since the tests boot their own hosts. Without CI=true, which would fail the job for each test that can't
       # run: those with Debian's packages can't on Ubuntu.
       - run: sudo env "PATH=$PATH" .ci/run
-
-  unit:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 45
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.15"]  # the oldest and the newest that we support
-    steps:
-      - uses: actions/checkout@v4
-        with:
-          persist-credentials: false
-      - uses: actions/setup-python@v5
-        with:
-          python-version: ${{ matrix.python }}
-      - run: sudo env "PATH=$PATH" make PYTHON=python${{ matrix.python }} dev test-tools
-      - run: sudo env "PATH=$PATH" CI=true .venv/bin/python -m pytest -n auto -m 'not extended' tests/unit

@@ -209,8 +209,8 @@ def pack(programs: Path, target: Path, version: str) -> None:
 
 
 def _unpack(archive: Path, directory: Path) -> None:
-    """Unpack with tar: Debian 12's Python 3.11.2 lacks tarfile's `filter`, which makes it safe."""
-    subprocess.run(["tar", "-xzf", str(archive), "-C", str(directory)], check=True)
+    with tarfile.open(archive) as tar:
+        tar.extractall(directory, filter="data")
 
 
 def _check_versions(directory: Path, version: str) -> None:

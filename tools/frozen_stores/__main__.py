@@ -9,6 +9,7 @@ import socket
 import tarfile
 import tempfile
 from collections.abc import Iterator, Mapping
+from compression import zstd
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -17,7 +18,6 @@ import click
 import pyrage
 
 from tasks.base.config.release import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
-from tasks.machines.ssh.compression import zstd
 from tests.lab import releases
 from tests.support.snapshots.frozen_stores import AGE_KEY_FILE, EXPECTED_FILE, FROZEN_STORES_DIR
 from tools.frozen_stores.history import StoreHistory

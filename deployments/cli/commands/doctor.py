@@ -262,7 +262,7 @@ def _group_readable_findings(name: str, key: str, ref: SecretRef) -> list[Findin
 
 
 #: The newest version of Prefect with which the tests have run; the same as in constraints.txt.
-TESTED_PREFECT_VERSION = "3.9.8"
+TESTED_PREFECT_VERSION = "3.10.0"
 
 
 def prefect_version_findings(installed: str) -> list[Finding]:

@@ -8,9 +8,7 @@ OVERVIEW_PAGE_KEY, OVERVIEW_PAGE_TITLE = "clusters", "All clusters"
 
 
 def format_ui_link(ui_url: str, page: str) -> str:
-    """Return the URL of a page in the current UI.
-
-    Prefect's own server has it under ``/v2``. Without that, a link opens the old UI, which Prefect 3.10 removes.
+    """Return the URL of a page in the UI, which Prefect's own server has under ``/v2``.
 
     Args:
         ui_url: Root of the UI.

@@ -9,19 +9,14 @@ time than gzip on both sides, and a network of 1 Gbit/s transfers 110 MB/s.
 from __future__ import annotations
 
 import gzip
-import sys
 import zlib
 from collections.abc import Collection, Iterator
+from compression import zstd
 from contextlib import suppress
 from io import BufferedReader, BytesIO
 from typing import Literal, Protocol
 
 from tasks.machines.ssh.scripts import BinaryReadable
-
-if sys.version_info >= (3, 14):
-    from compression import zstd as zstd
-else:
-    from backports import zstd as zstd
 
 TransferCodec = Literal["zstd", "gzip"]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from compression import zstd
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
@@ -21,7 +22,6 @@ from tasks.data.snapshots.stores.manifests import find_vanished_snapshot
 from tasks.data.snapshots.stores.s3 import S3Store
 from tasks.data.snapshots.verify.integrity import read_stores
 from tasks.errors import InputError, StoreError
-from tasks.machines.ssh.compression import zstd
 from tasks.operations.backup.pruning import review_stores
 from tasks.operations.restore import checks
 from tasks.operations.restore.model import SnapshotChoice

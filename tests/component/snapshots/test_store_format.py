@@ -7,6 +7,7 @@ import os
 import re
 import subprocess
 from collections.abc import Callable
+from compression import zstd
 from dataclasses import fields
 from pathlib import Path
 from typing import get_args
@@ -16,7 +17,6 @@ import pytest
 from tasks.data.snapshots.format.manifest import Manifest, SnapshotKind
 from tasks.data.snapshots.format.marks import MARK_TYPES
 from tasks.data.snapshots.segments.files import SegmentContents, encode_segment
-from tasks.machines.ssh.compression import zstd
 from tests.lab import releases
 from tests.support.robustness.data_files import read_values
 from tests.support.snapshots.frozen_stores import FROZEN_STORE_NAMES, KEY_PREFIX, unpack_frozen_store

@@ -3,6 +3,7 @@ from __future__ import annotations
 import itertools
 import os
 from collections.abc import Iterator
+from compression import zstd
 from typing import Literal
 
 import pytest
@@ -19,7 +20,6 @@ from tasks.data.snapshots.format.codec import (
     decode_snapshot_stream,
 )
 from tasks.errors import DecryptionError, SnapshotError
-from tasks.machines.ssh.compression import zstd
 from tests.support.snapshots.encryption import KEYS, RECIPIENTS
 from tests.support.snapshots.streams import CODECS, kubernetes_like_json
 

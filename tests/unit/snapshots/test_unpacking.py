@@ -10,6 +10,7 @@ import random
 import tarfile
 import zipfile
 from collections.abc import Callable, Mapping
+from compression import zstd
 from pathlib import Path
 
 import pytest
@@ -19,7 +20,6 @@ from tasks.data.snapshots.database.bolt_file import create_empty_bolt_file
 from tasks.data.snapshots.database.contents import append_checksum
 from tasks.data.snapshots.database.unpacking import unpack_snapshot_file
 from tasks.errors import DecryptionError, EtcdFlowsError, InputError, SnapshotDamaged
-from tasks.machines.ssh.compression import zstd
 from tests.support.snapshots.encryption import KEYS, encrypt_bytes
 from tests.support.snapshots.samples import sample_cluster
 

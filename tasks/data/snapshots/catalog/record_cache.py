@@ -14,6 +14,7 @@ the verification and retention ask for all records from there.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from compression import zstd
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -23,7 +24,6 @@ from pydantic import ConfigDict, TypeAdapter
 from tasks.base.local.state_dir import make_private_dir, read_local_file, write_file_atomically
 from tasks.data.snapshots.stores.base import ObjectInfo, SnapshotStore
 from tasks.errors import PkiError
-from tasks.machines.ssh.compression import zstd
 
 
 class _CachedRecord(NamedTuple):

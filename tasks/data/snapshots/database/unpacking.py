@@ -14,6 +14,7 @@ import tempfile
 import zipfile
 import zlib
 from collections.abc import Callable, Iterator, Sequence
+from compression import zstd
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -30,7 +31,6 @@ from tasks.data.snapshots.database.contents import CHECKSUM_TRAILER_BYTES, SECTO
 from tasks.data.snapshots.format.age import age_decrypt
 from tasks.data.snapshots.format.age_keys import load_decryption_keys
 from tasks.errors import DecryptionError, InputError, SnapshotDamaged, SnapshotError
-from tasks.machines.ssh.compression import zstd
 
 #: The most that is unpacked from one file: four times the largest database that etcd recommends.
 MAX_UNPACKED_BYTES = 32 << 30

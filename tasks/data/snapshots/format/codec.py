@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from compression import zstd
 from dataclasses import dataclass, field
 from typing import Literal
 
 from tasks.data.snapshots.format.age import ByteWriter, age_decrypt, age_encrypt
 from tasks.data.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
 from tasks.errors import SnapshotError
-from tasks.machines.ssh.compression import zstd
 
 Compression = Literal["none", "zstd"]
 Encryption = Literal["none", "age"]
