@@ -6,8 +6,6 @@ Prefect entrypoint: ``flows.add_member.add_member``
 In a checkout, also: ``flows/add_member.py:add_member``
 """
 
-from __future__ import annotations
-
 from flows.declarations.clusters import AddMember
 from flows.join_member import join_member
 from flows.reports.members import JoinReport

@@ -7,8 +7,6 @@ Prefect entrypoint: ``flows.adopt_cluster.adopt_cluster``
 In a checkout, also: ``flows/adopt_cluster.py:adopt_cluster``
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from flows.declarations.clusters import AdoptCluster

@@ -7,8 +7,6 @@ Prefect entrypoint: ``flows.bootstrap_cluster.bootstrap_cluster``
 In a checkout, also: ``flows/bootstrap_cluster.py:bootstrap_cluster``
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 

@@ -5,8 +5,6 @@ certificates, restore etcd, start the static pods, and replace the lost nodes in
 starts before etcd has that data: the kubelets of surviving workers would see an empty cluster, and delete their pods.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from flows.declarations.clusters import BootstrapCluster

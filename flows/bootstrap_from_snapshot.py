@@ -4,8 +4,6 @@ It has the phases of a restore, except those for members that already exist. A *
 its own identity, and its revisions are not raised, since no client knows them.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple

@@ -12,8 +12,6 @@ Prefect entrypoint: ``flows.check_cluster.check_cluster``
 In a checkout, also: ``flows/check_cluster.py:check_cluster``
 """
 
-from __future__ import annotations
-
 from flows.declarations.clusters import CheckCluster
 from flows.reports.checks import CheckReport
 from flows.runtime.check_results import publish_check_failure, publish_health, publish_member_metrics

@@ -10,8 +10,6 @@ Prefect entrypoint: ``flows.continuous_backup.continuous_backup``
 In a checkout, also: ``flows/continuous_backup.py:continuous_backup``
 """
 
-from __future__ import annotations
-
 import time
 
 from flows.declarations.backups import ContinuousBackup

@@ -8,8 +8,6 @@ Prefect entrypoint: ``flows.destroy_cluster.destroy_cluster``
 In a checkout, also: ``flows/destroy_cluster.py:destroy_cluster``
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from functools import partial
 

@@ -8,8 +8,6 @@ Prefect entrypoint: ``flows.disaster_restore.disaster_restore``
 In a checkout, also: ``flows/disaster_restore.py:disaster_restore``
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

@@ -7,8 +7,6 @@ Prefect entrypoint: ``flows.enable_monitoring.enable_monitoring``
 In a checkout, also: ``flows/enable_monitoring.py:enable_monitoring``
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from flows.declarations.clusters import EnableMonitoring

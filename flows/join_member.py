@@ -7,8 +7,6 @@ A broken member is removed before the new one is added: otherwise, a failure in 
 FAQ). Its data is stored as a snapshot, and stays on the host.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Mapping
 from dataclasses import replace

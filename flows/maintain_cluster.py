@@ -7,8 +7,6 @@ Prefect entrypoint: ``flows.maintain_cluster.maintain_cluster``
 In a checkout, also: ``flows/maintain_cluster.py:maintain_cluster``
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from flows.declarations.clusters import MaintainCluster

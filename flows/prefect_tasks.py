@@ -5,8 +5,6 @@ no secret becomes a parameter. After a lost connection, each repeats only the st
 cluster file says. All raise an :class:`~tasks.errors.EtcdFlowsError` that says what to do, and are never cached.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, closing, contextmanager
 

@@ -6,8 +6,6 @@ Prefect entrypoint: ``flows.preflight_cluster.preflight_cluster``
 In a checkout, also: ``flows/preflight_cluster.py:preflight_cluster``
 """
 
-from __future__ import annotations
-
 from flows.declarations.clusters import PreflightCluster
 from flows.reports.checks import PreflightReport
 from flows.runtime.cluster_flow import cluster_flow

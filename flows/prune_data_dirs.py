@@ -7,8 +7,6 @@ Prefect entrypoint: ``flows.prune_data_dirs.prune_data_dirs``
 In a checkout, also: ``flows/prune_data_dirs.py:prune_data_dirs``
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from flows.declarations.backups import PruneDataDirs

@@ -9,8 +9,6 @@ Prefect entrypoint: ``flows.prune_snapshots.prune_snapshots``
 In a checkout, also: ``flows/prune_snapshots.py:prune_snapshots``
 """
 
-from __future__ import annotations
-
 from flows.declarations.backups import PruneSnapshots
 from flows.reports.prune import PruneReport
 from flows.runtime.cluster_flow import cluster_flow

@@ -7,8 +7,6 @@ Prefect entrypoint: ``flows.remove_member.remove_member``
 In a checkout, also: ``flows/remove_member.py:remove_member``
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from flows.declarations.clusters import RemoveMember

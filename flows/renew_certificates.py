@@ -7,8 +7,6 @@ Prefect entrypoint: ``flows.renew_certificates.renew_certificates``
 In a checkout, also: ``flows/renew_certificates.py:renew_certificates``
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from functools import partial
 

@@ -6,8 +6,6 @@ Prefect entrypoint: ``flows.replace_member.replace_member``
 In a checkout, also: ``flows/replace_member.py:replace_member``
 """
 
-from __future__ import annotations
-
 from flows.declarations.clusters import ReplaceMember
 from flows.join_member import join_member
 from flows.reports.members import JoinReport

@@ -8,8 +8,6 @@ Prefect entrypoint: ``flows.restore_drill.restore_drill``
 In a checkout, also: ``flows/restore_drill.py:restore_drill``
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import replace

@@ -10,8 +10,6 @@ Prefect entrypoint: ``flows.restore_keys.restore_keys``
 In a checkout, also: ``flows/restore_keys.py:restore_keys``
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import ExitStack
 from dataclasses import replace

@@ -7,8 +7,6 @@ Prefect entrypoint: ``flows.rotate_ca.rotate_ca``
 In a checkout, also: ``flows/rotate_ca.py:rotate_ca``
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from datetime import UTC, datetime

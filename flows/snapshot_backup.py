@@ -17,8 +17,6 @@ Prefect entrypoint: ``flows.snapshot_backup.snapshot_backup``
 In a checkout, also: ``flows/snapshot_backup.py:snapshot_backup``
 """
 
-from __future__ import annotations
-
 from flows.declarations.backups import SnapshotBackup
 from flows.reports.backup import BackupReport, PlannedBackupReport
 from flows.runtime.cluster_flow import cluster_flow

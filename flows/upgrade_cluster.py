@@ -7,8 +7,6 @@ Prefect entrypoint: ``flows.upgrade_cluster.upgrade_cluster``
 In a checkout, also: ``flows/upgrade_cluster.py:upgrade_cluster``
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from functools import partial
 

@@ -13,8 +13,6 @@ Prefect entrypoint: ``flows.verify_snapshots.verify_snapshots``
 In a checkout, also: ``flows/verify_snapshots.py:verify_snapshots``
 """
 
-from __future__ import annotations
-
 import time
 from functools import partial
 from pathlib import Path

@@ -8,8 +8,6 @@ The command line turns the class into an exit code (:attr:`EtcdFlowsError.exit_c
 * 3 - refused by a safety check, nothing was changed.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections import Counter

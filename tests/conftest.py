@@ -1,7 +1,5 @@
 """Fixtures for all tests, and the summary of tests that could not run on this machine."""
 
-from __future__ import annotations
-
 import gc
 import os
 import signal
@@ -104,7 +102,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> Generator[None, None, None]:
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> Generator[None]:
     """Print the interruption reports and the tests that did not run, right above the counts."""
     yield
     for line in write_report(terminalreporter):

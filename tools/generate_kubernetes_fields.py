@@ -5,8 +5,6 @@ come from their ``generated.proto``, since those in the tags are often wrong. :m
 explains the format of the table.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

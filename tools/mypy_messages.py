@@ -5,8 +5,6 @@ reports all other ways to do so by accident, such as ``join``, since a :class:`t
 ``str``. Where text is intended, write ``str(message)`` or ``{message!s}``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from string import Formatter

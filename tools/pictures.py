@@ -4,8 +4,6 @@ It runs three members on loopback and ``etcd-flows serve``, and restores the clu
 lacks an expected text; ``tests/component/test_browser.py`` is the test of the UI.
 """
 
-from __future__ import annotations
-
 import io
 import re
 from pathlib import Path

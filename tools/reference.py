@@ -5,8 +5,6 @@ and from its example plans in ``tests/support/plans/examples.py``.
 ``cluster-file.md`` is generated entirely from the models.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Iterator

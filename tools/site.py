@@ -4,8 +4,6 @@ Pages link to files outside of ``docs/``, such as SECURITY.md. So that the same 
 site, the pages and all files that they link to are first copied to one directory, under the paths that they have here.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Whether each command is stable or experimental. ``make docs`` writes that into the documentation."""
 
-from __future__ import annotations
-
 _GRAFANA = "Prometheus and Alertmanager were real, but no real Grafana has been run."
 _KUBERNETES_OBJECTS = (
     "Tested with real etcd, API servers and controllers, but it knows only some of the rules of Kubernetes, and none "

@@ -3,8 +3,6 @@
 It is put together line by line, since a YAML library would not write the comments that explain it.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import os
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Common parts of all commands, and the commands that run flows, created from their declarations."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import sys
@@ -29,7 +27,7 @@ def print_failures(*, as_json: bool) -> Iterator[None]:
     """If the block fails, print the error without a traceback, and exit with its code."""
     try:
         yield
-    except (click.ClickException, click.exceptions.Exit, click.Abort, BrokenPipeError):
+    except click.ClickException, click.exceptions.Exit, click.Abort, BrokenPipeError:
         raise  # usage errors, regular exits, Ctrl-C at a question, and a pipe closed by its reader, such as `head`
     except Exception as error:  # noqa: BLE001 - every error is printed with its remedy
         from deployments.cli.output import print_command_failure

@@ -1,7 +1,5 @@
 """Completes members and snapshots of the cluster that a command line names. What can't be read is not offered."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import click
@@ -28,7 +26,7 @@ def complete_member_or_snapshot(context: click.Context, incomplete: str, kind: s
                 if kind == "member"
                 else _list_snapshots(cluster)
             )
-    except (EtcdFlowsError, KeyError, IndexError):
+    except EtcdFlowsError, KeyError, IndexError:
         return []
     return [item for item in items if item.value.startswith(incomplete)]
 

@@ -1,7 +1,5 @@
 """Reads how etcd runs on a host that another tool has set up, for the cluster file that ``init`` writes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from urllib.parse import urlsplit
 

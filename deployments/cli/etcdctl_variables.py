@@ -1,7 +1,5 @@
 """Reads how etcdctl reaches a cluster from its ``ETCDCTL_*`` variables, for the cluster file that ``init`` writes."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import Mapping, Sequence

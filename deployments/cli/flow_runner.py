@@ -4,8 +4,6 @@ Prefect is imported only if its UI will show the run: if Prefect's settings name
 that API does not respond (it may depend on the failed etcd), the flow runs without it.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

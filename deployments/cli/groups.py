@@ -1,7 +1,5 @@
 """Groups of commands. They list, complete and suggest their commands without importing them."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import textwrap

@@ -1,7 +1,5 @@
 """Importing many modules at once, which is most of the time of a short command."""
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections.abc import Iterator

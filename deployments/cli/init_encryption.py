@@ -1,7 +1,5 @@
 """The encryption that ``init`` sets up: it creates the age key, and asks for a copy of it in a safe place."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Which keys of a host the operator's ssh trusts; an unknown key is confirmed and stored, as at ssh's first login."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import re

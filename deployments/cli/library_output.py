@@ -1,7 +1,5 @@
 """Keeps the warnings and log lines of libraries out of the terminal: our own errors say what has failed."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

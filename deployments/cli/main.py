@@ -5,8 +5,6 @@ are functions in :mod:`deployments.cli.commands`. Only the one that is named is 
 the version and completion respond immediately.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

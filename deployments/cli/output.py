@@ -1,7 +1,5 @@
 """Print reports, errors and progress: with ``rich`` on a terminal, as plain lines everywhere else."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """Commands that are no flows, such as ``snapshots import``, also update the list of snapshots in Prefect's UI."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """How OpenSSH reaches a host from this machine, for the commands that write a cluster file."""
 
-from __future__ import annotations
-
 import getpass
 import shutil
 from collections.abc import Mapping, Sequence

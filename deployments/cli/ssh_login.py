@@ -4,8 +4,6 @@ Settings in the file are preferred, since they also work on another machine. Wha
 program ssh, with ``ssh.alias``.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys
@@ -79,7 +77,7 @@ def _try_own_login(config: SshClientConfig, trusted_keys: Sequence[TrustedHostKe
                 hop = hop.jump_login
             known_hosts.flush()
             return entry.with_host_keys(read_verified_host_keys(login))
-        except (HostError, InputError):
+        except HostError, InputError:
             return None
 
 

@@ -1,7 +1,5 @@
 """What to suggest for a command or an option that does not exist. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Collection, Sequence

@@ -5,8 +5,6 @@ password. So 110 silent websockets, which any web page can open, stopped the API
 Here, only requests with the password count, and the oldest anonymous connections make room for new ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hmac

@@ -5,8 +5,6 @@ Prefect's own settings (PREFECT_API_URL, a profile) take precedence. Without the
 directory. Flows on the command line read only secrets from that one.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import secrets
@@ -143,7 +141,7 @@ def check_proxy_variables() -> None:
 
     try:
         httpx.Client(verify=False).close()  # noqa: S501 - it sends nothing
-    except (httpx.InvalidURL, ImportError, ValueError):
+    except httpx.InvalidURL, ImportError, ValueError:
         raise InputError(
             _PROXY_PROBLEM,
             remedy="for etcd-flows, unset ALL_PROXY, set HTTPS_PROXY only to http://HOST:PORT, and remove such entries "
@@ -237,7 +235,7 @@ def _read_error_detail(error: Exception) -> str:
     response = getattr(error, "response", None)
     try:
         detail = from_json(response.text)["detail"] if response is not None else ""
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         detail = ""
     return str(detail or error)
 
@@ -331,7 +329,7 @@ class PrefectApi:
         for path in ("ready", "admin/version"):
             try:
                 code = self.get(path, timeout).status_code
-            except (httpx.HTTPError, httpx.InvalidURL, OSError, ValueError):
+            except httpx.HTTPError, httpx.InvalidURL, OSError, ValueError:
                 return "does not respond"
             if code in (401, 403):
                 return CREDENTIALS_REJECTED

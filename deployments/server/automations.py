@@ -5,8 +5,6 @@ are for faults during which no code of ours runs: a crash, a work pool without a
 :mod:`deployments.server.notifications` registers them, with their receivers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import timedelta

@@ -5,8 +5,6 @@ it, through its own copies of the automations: Prefect compares each event with 
 receiver, not per cluster. Their descriptions list the clusters, since the files of some may be on another machine.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

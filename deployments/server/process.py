@@ -1,7 +1,5 @@
 """Start the Prefect server of ``etcd-flows serve``."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import resource

@@ -5,8 +5,6 @@ errors, which the server logs. Prefect's block for Slack is the one that takes a
 PagerDuty and Opsgenie can neither end an incident nor use another server, so these get custom webhooks.
 """
 
-from __future__ import annotations
-
 from typing import Any, Literal, NamedTuple
 from urllib.parse import parse_qsl, quote, urlencode, urlsplit
 

@@ -1,7 +1,5 @@
 """Update Prefect's deployments to match the cluster files. Only our own are changed."""
 
-from __future__ import annotations
-
 import importlib
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Set
@@ -9,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 from uuid import UUID
 
 from prefect import Flow
@@ -46,8 +44,6 @@ from tasks.base.output.blocks import Block, CommandLine, Text
 from tasks.base.output.progress import ProgressMeter
 from tasks.base.output.units import plural
 from tasks.errors import InputError
-
-_Item = TypeVar("_Item")
 
 _SCHEDULE_NOTE = (
     "The schedules come from the cluster file. If you edit one here, that lasts until it is changed in the file, or "
@@ -425,7 +421,7 @@ def _update_deployment(
 MAX_PARALLEL_API_REQUESTS = 8
 
 
-def run_requests_in_parallel(items: Collection[_Item], send_request: Callable[[_Item], object]) -> None:
+def run_requests_in_parallel[Item](items: Collection[Item], send_request: Callable[[Item], object]) -> None:
     """Call ``send_request`` for each item, several in parallel. After an error, start no other call and raise the
     error.
 

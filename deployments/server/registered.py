@@ -3,12 +3,10 @@
 They are read as JSON: Prefect's own objects take seconds for some hundred schedules, and are not needed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import Any, TypeVar
+from typing import Any
 from uuid import UUID
 
 from prefect.client.orchestration import SyncPrefectClient
@@ -26,8 +24,6 @@ from flows.declarations.options import DEPLOYMENT_TAG
 
 #: Maximum items per request.
 _PAGE_SIZE = 200
-
-_Item = TypeVar("_Item")
 
 
 @dataclass(frozen=True)
@@ -113,7 +109,7 @@ def _iter_flow_deployments(
     return iter_all_pages(lambda **page: client.request("POST", "/deployments/filter", json={**body, **page}).json())
 
 
-def iter_all_pages(read_page: Callable[..., Sequence[_Item]]) -> Iterator[_Item]:
+def iter_all_pages[Item](read_page: Callable[..., Sequence[Item]]) -> Iterator[Item]:
     """All items, requested page by page with ``limit`` and ``offset``."""
     offset = 0
     while page := read_page(limit=_PAGE_SIZE, offset=offset):

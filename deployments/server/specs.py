@@ -1,7 +1,5 @@
 """All deployments for ``serve`` and ``deploy``: a few for each cluster, and one of each other flow for all of them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass

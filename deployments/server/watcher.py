@@ -4,8 +4,6 @@ One process asks each member of each cluster for its status. A run of a flow wou
 The check finds the cause, opens or resolves the incident, and prepares a repair.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import time

@@ -4,8 +4,6 @@ So the operator's key, its passphrase and the agent stay theirs, and the service
 The service trusts the host keys that the operator's login has just verified.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Iterable, Iterator

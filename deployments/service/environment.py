@@ -1,7 +1,5 @@
 """The service's environment: the variables and the cloud credentials that a cluster gets from the operator's."""
 
-from __future__ import annotations
-
 import configparser
 import io
 import os
@@ -122,7 +120,7 @@ def _parse_profiles(content: bytes | None, path: Path) -> configparser.RawConfig
     profiles = configparser.RawConfigParser()
     try:
         profiles.read_string((content or b"").decode())
-    except (configparser.Error, UnicodeDecodeError):  # their messages quote the file
+    except configparser.Error, UnicodeDecodeError:  # their messages quote the file
         raise InputError(f"{path} is not a valid file of profiles", remedy="correct it") from None
     return profiles
 

@@ -3,8 +3,6 @@
 The rest of the text stays as it is, with its comments.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping
@@ -29,6 +27,15 @@ class NamedPath(NamedTuple):
     is_secret: bool
 
 
+class _Scalar(NamedTuple):
+    """A scalar in the text; ``start`` and ``end`` count characters."""
+
+    value: str
+    style: str | None
+    start: int
+    end: int
+
+
 class ClusterText:
     """The text of a valid cluster file.
 
@@ -41,7 +48,11 @@ class ClusterText:
         reader = YamlReader(ProblemCollector("", text), context.environ, is_verbatim_key)
         self._data, self._context = reader.read(cast(yaml.Node, yaml.compose(text, YamlLoader))), context
         self._places = reader.places
-        self._scalars = [token for token in yaml.scan(text, YamlLoader) if isinstance(token, yaml.ScalarToken)]
+        self._scalars = [
+            _Scalar(token.value, token.style, token.start_mark.index, token.end_mark.index)
+            for token in yaml.scan(text, YamlLoader)
+            if isinstance(token, yaml.ScalarToken) and token.start_mark and token.end_mark
+        ]
 
     def list_values(self) -> Iterator[tuple[KeyPath, object]]:
         """Yield each value that is written in the file, validated, with its key."""
@@ -67,13 +78,13 @@ class ClusterText:
         try:
             for part in key:
                 data = data[part]
-        except (LookupError, TypeError):
+        except LookupError, TypeError:
             return False
         return data is not None
 
-    def _find_scalar(self, key: KeyPath) -> yaml.ScalarToken:
+    def _find_scalar(self, key: KeyPath) -> _Scalar:
         """The value's place starts at its anchor, if it has one."""
-        return self._scalars[bisect_left(self._scalars, self._places[key][1], key=lambda token: token.start_mark.index)]
+        return self._scalars[bisect_left(self._scalars, self._places[key][1], key=lambda token: token.start)]
 
     def get_value(self, key: KeyPath) -> str:
         """Return a value without its quotes; variables are not replaced."""
@@ -84,15 +95,15 @@ class ClusterText:
         if key not in self._places:
             return None
         token = self._find_scalar(key)
-        return self.text[token.start_mark.index : token.end_mark.index]
+        return self.text[token.start : token.end]
 
     def replace_values(self, yaml_by_key: Mapping[KeyPath, str]) -> str:
         """Return the text with other values."""
         tokens = {self._find_scalar(key): value for key, value in yaml_by_key.items()}
         text = self.text
-        for token in sorted(tokens, key=lambda token: -token.start_mark.index):
+        for token in sorted(tokens, key=lambda token: -token.start):
             line_break = "\n" if token.style in ("|", ">") else ""  # such a value includes it
-            text = text[: token.start_mark.index] + tokens[token] + line_break + text[token.end_mark.index :]
+            text = text[: token.start] + tokens[token] + line_break + text[token.end :]
         return text
 
 

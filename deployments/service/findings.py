@@ -1,7 +1,5 @@
 """What ``doctor`` adds for the service's cluster files: it runs outside the unit, and sees more than that does."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

@@ -9,8 +9,6 @@ A value in the file is edited only if it would mean something else to the servic
 link is the very last: until then, the next run plans the same again.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Iterator, Mapping

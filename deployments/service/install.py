@@ -4,8 +4,6 @@ Each step is planned from what the machine has now, so a second run changes noth
 that was installed by hand is taken over, and an interrupted run is resumed.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import socket

@@ -1,7 +1,5 @@
 """Where the service's files are. Every command imports this module, so it imports little."""
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The record of where one of the service's clusters came from, so that ``service uninstall`` can return it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from pydantic import BaseModel

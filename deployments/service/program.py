@@ -4,8 +4,6 @@ Nothing is downloaded. The copy is a virtual environment that refers to nothing 
 whether pip, pipx or uv has installed that, nor what happens to it later.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """What an installation asks of the running service: its Prefect server, and runs inside its unit."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import subprocess

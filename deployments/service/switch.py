@@ -5,8 +5,6 @@ so root never uses what the service can write. Only the files that the command l
 user who typed it (:mod:`tasks.base.local.invoking_user`).
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import shutil

@@ -1,7 +1,5 @@
 """What an installation is made of: steps, the accounts as which root acts, and the system's own programs."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import subprocess

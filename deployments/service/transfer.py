@@ -1,15 +1,13 @@
 """Copies and moves files between two accounts. Root reads as one and writes as the other, and so trusts neither."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from io import BufferedReader
 from pathlib import Path
-from typing import BinaryIO
 
 from deployments.service.system import Account, get_service_account, run_system_program
 from tasks.base.local.durable import rename_durably
@@ -41,7 +39,7 @@ class Place:
         with self.account.acting():
             return {file.relative_to(self.path): file.stat().st_size for file in _walk_files(self.path)}
 
-    def open(self, name: Path) -> BinaryIO:
+    def open(self, name: Path) -> BufferedReader:
         """Open one of its files for reading."""
         with self.account.acting():
             return (self.path / name).open("rb")
@@ -49,7 +47,7 @@ class Place:
     def hash_file(self, name: Path) -> bytes:
         """Return the SHA-256 of one of its files."""
         with self.open(name) as file:
-            return hashlib.file_digest(file, "sha256").digest()  # type: ignore[arg-type]
+            return hashlib.file_digest(file, "sha256").digest()
 
 
 def _walk_files(path: Path) -> Iterator[Path]:

@@ -3,8 +3,6 @@
 No key and no backup is deleted. What has no user to go back to stays with the account, so that stays, too.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The service's unit: ``serve``, or only a worker if the machine has the address of another Prefect server."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Drift: differences between the hosts and the cluster file."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

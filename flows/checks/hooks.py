@@ -1,7 +1,5 @@
 """Hooks that should have started the cluster's clients again, and have not."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Iterator, Mapping
 

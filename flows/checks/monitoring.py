@@ -1,7 +1,5 @@
 """Whether Prometheus on the monitoring host has metrics of the members; without them, no alert fires."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import datetime

@@ -1,7 +1,5 @@
 """What would refuse the flow that the diagnosis advises. The advice shows that as steps before its command."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from datetime import UTC, datetime

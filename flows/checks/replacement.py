@@ -1,7 +1,5 @@
 """Whether each member could be replaced if it failed now."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from flows.checks.refusals import list_refusals, plan_member_join

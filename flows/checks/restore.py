@@ -1,7 +1,5 @@
 """What would refuse a restore on this machine (design.md#needs)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from tasks.base.config.cluster import Cluster

@@ -1,7 +1,5 @@
 """Whether retention has stopped in a store, and which snapshots are dated in the future."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 

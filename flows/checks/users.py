@@ -1,7 +1,5 @@
 """Whether etcd's users and roles are those of the cluster file's ``clients``. Passwords are not compared."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 

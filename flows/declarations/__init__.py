@@ -3,8 +3,6 @@
 To add a flow, declare it in a module of this package, and write its function in ``flows/NAME.py`` with
 :func:`flows.runtime.cluster_flow.cluster_flow`. The command with its help, the form in Prefect's UI, the deployments
 and the page in ``docs/flows/`` are generated from that.
-
-These modules do not use ``from __future__ import annotations``, so that the types of options need no evaluation.
 """
 
 from flows.declarations import backups, clusters

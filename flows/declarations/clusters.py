@@ -262,7 +262,7 @@ class MaintainCluster(FlowOptions):
     plan_only: bool = plan_only_option()
 
 
-def _renewal_schedule(cluster: "Cluster") -> str | None:
+def _renewal_schedule(cluster: Cluster) -> str | None:
     """Return a daily schedule; None if the CA's key is kept elsewhere.
 
     Every run would then be refused once a certificate is due.

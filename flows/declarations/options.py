@@ -3,8 +3,6 @@
 Does not import Prefect or pydantic, because ``etcd-flows --help`` loads all declarations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from pkgutil import resolve_name

@@ -1,7 +1,5 @@
 """The reports of snapshot-backup."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """The report of bootstrap-cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from pydantic import Field

@@ -1,7 +1,5 @@
 """The reports of check-cluster and preflight-cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 

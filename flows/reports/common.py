@@ -1,7 +1,5 @@
 """The parts that the reports of several flows share: plans, members, and the times of phases."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
 

@@ -1,7 +1,5 @@
 """The report of continuous-backup."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime
 

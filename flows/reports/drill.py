@@ -1,7 +1,5 @@
 """The report of restore-drill."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from flows.reports.common import PhaseTiming, render_timings

@@ -1,7 +1,5 @@
 """The reports of restore-keys: the comparison with its plan, and what was written."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any, Literal
 

@@ -1,7 +1,5 @@
 """What a restore loses, in the reports of disaster-restore and bootstrap-cluster."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from tasks.base.output.keys import KeyName

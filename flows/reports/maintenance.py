@@ -1,7 +1,5 @@
 """The report of maintain-cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from flows.reports.common import PlannedReport

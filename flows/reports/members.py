@@ -1,7 +1,5 @@
 """Reports of add-member, replace-member, remove-member, destroy-cluster and prune-data-dirs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from flows.reports.common import MemberModel, PhaseTiming, PlanModel, PlannedReport, render_members, render_timings

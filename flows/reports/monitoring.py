@@ -1,7 +1,5 @@
 """The report of enable-monitoring."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from flows.reports.common import PlannedReport

@@ -1,7 +1,5 @@
 """The report of prune-snapshots."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Literal
 

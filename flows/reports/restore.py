@@ -1,7 +1,5 @@
 """The report of disaster-restore, and of bootstrap-cluster with ``--from-snapshot``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 

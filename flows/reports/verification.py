@@ -1,7 +1,5 @@
 """The report of verify-snapshots."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from tasks.base.findings import Finding

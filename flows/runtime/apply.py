@@ -3,11 +3,8 @@
 Only what was shown is applied (design.md#shown-plan).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
-from typing import TypeVar
 
 from flows.runtime.approval import approval_needed_error, require_approval
 from flows.runtime.approval_model import ApprovalRequest
@@ -25,10 +22,8 @@ from tasks.machines.plans.model import Outcome, Plan, RunContext
 from tasks.machines.plans.render import announce_plan, publish_plan
 from tasks.machines.releases.fetch import CachedRelease
 
-FactsT = TypeVar("FactsT")
 
-
-def apply_plan(
+def apply_plan[FactsT](
     cluster: Cluster,
     plan: Plan,
     lock: AbstractContextManager[Locked[FactsT]],

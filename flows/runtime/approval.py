@@ -5,8 +5,6 @@ flow again with the same parameters. The flow plans again, and asks again if the
 (design.md#approval).
 """
 
-from __future__ import annotations
-
 from flows.declarations.backups import DisasterRestore
 from flows.declarations.clusters import ReplaceMember
 from flows.runtime.approval_model import Approval, ApprovalNeeded, ApprovalRequest

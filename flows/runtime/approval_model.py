@@ -1,7 +1,5 @@
 """An approval, the request for one, and the exception that suspends a run until it is given."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from tasks.machines.plans.model import Plan

@@ -1,7 +1,5 @@
 """Publishing the result of check-cluster: metrics for Prometheus, an event, and the overview page."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace

@@ -5,8 +5,6 @@ Each flow has two forms. ``from flows.snapshot_backup import snapshot_backup`` i
 direct form with :func:`import_without_prefect`.
 """
 
-from __future__ import annotations
-
 import difflib
 import threading
 from collections.abc import Callable, Iterator
@@ -14,7 +12,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from flows.declarations.options import FlowOptions
 from flows.runtime.approval_model import ApprovalNeeded
@@ -37,15 +35,13 @@ from tasks.machines.ssh.pool import close_unused_connections, keep_connections_o
 if TYPE_CHECKING:
     from prefect import Flow
 
-OptionsT = TypeVar("OptionsT", bound=FlowOptions)
-ReportT = TypeVar("ReportT", bound=Report)
 
 #: Maximum seconds until a running flow publishes a snapshot that it has added or removed. That reads all stores.
 STORE_CHANGE_DELAY_SECONDS = 15.0
 
 
 @dataclass(frozen=True)
-class DirectFlow(Generic[OptionsT, ReportT]):
+class DirectFlow[OptionsT: FlowOptions, ReportT: Report]:
     """A flow without Prefect. Calling it runs it in this process, with its tasks in threads.
 
     Args:
@@ -174,7 +170,7 @@ def _publish_store_changes(cluster: Cluster) -> Iterator[None]:
 _skips_prefect: ContextVar[bool] = ContextVar("skips_prefect", default=False)
 
 
-def cluster_flow(
+def cluster_flow[OptionsT: FlowOptions, ReportT: Report](
     declared: type[OptionsT],
     check_options: Callable[[Cluster, OptionsT], None] | None = None,
 ) -> Callable[[Callable[[Cluster, OptionsT], ReportT]], Flow[..., ReportT]]:
@@ -195,7 +191,7 @@ def cluster_flow(
     return decorate
 
 
-def get_direct_flow(flow: Flow[..., ReportT]) -> DirectFlow[Any, ReportT]:
+def get_direct_flow[ReportT: Report](flow: Flow[..., ReportT]) -> DirectFlow[Any, ReportT]:
     """Return the form of one of our flows that runs without Prefect."""
     if isinstance(flow, DirectFlow):
         return flow

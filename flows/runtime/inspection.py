@@ -1,7 +1,5 @@
 """Reading a cluster, and judging it: the one verdict of check-cluster, ``status`` and the overview page."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

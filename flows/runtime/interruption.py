@@ -3,8 +3,6 @@
 The hosts are inspected as check-cluster does it. How far the run had come is not used: its process may be gone.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from flows.declarations.backups import DisasterRestore

@@ -1,7 +1,5 @@
 """Preparations on the worker before a flow changes hosts: the cluster file, the release, the CA."""
 
-from __future__ import annotations
-
 from flows.declarations.options import FlowOptions
 from flows.runtime.prefect.blocks import read_secret_block, sync_shared_keys
 from tasks.base.config.cluster import Cluster, ClusterCapability

@@ -1,7 +1,5 @@
 """The times in a flow's options. They are checked before the flow starts, on the machine where they were typed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from flows.declarations.options import FlowOptions

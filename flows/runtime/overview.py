@@ -1,7 +1,5 @@
 """Keeping a cluster's line on the overview page current: after each check, change and failure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 

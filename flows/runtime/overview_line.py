@@ -1,7 +1,5 @@
 """The line of one cluster on the overview page, which runs publish in parts."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from datetime import datetime
 from typing import Literal

@@ -1,7 +1,5 @@
 """Repairs that the service starts: a check starts the run, and that run checks everything again."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 from flows.declarations.clusters import AddMember, ReplaceMember

@@ -1,7 +1,5 @@
 """Who has requested a run, for the records that it writes."""
 
-from __future__ import annotations
-
 from tasks.base.local.user import describe_local_user
 from tasks.base.run import current_run
 

@@ -1,7 +1,5 @@
 """Repeats a request after temporary errors, with growing pauses. The retries of whole tasks are in :mod:`.run`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import tenacity

@@ -1,7 +1,5 @@
 """The one way to read an answer over HTTP: the server decides neither how much memory that takes, nor how long."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import Future, wait
 from typing import TYPE_CHECKING, Any

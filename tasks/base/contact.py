@@ -1,7 +1,5 @@
 """Telling an outage from a host or a store that was down from the start: only an outage is worth a long wait."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Hashable, Iterator

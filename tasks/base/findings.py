@@ -1,7 +1,5 @@
 """Findings: the results of checks, and what to do about them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal

@@ -1,7 +1,5 @@
 """Format lists of host names for messages."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

@@ -12,13 +12,11 @@ be pasted. Prefect's UI shows deployments and parameters instead; see :mod:`flow
 An f-string would turn a command into text too early. mypy reports that (``tools/mypy_messages.py``).
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
     from pydantic_core.core_schema import CoreSchema, SerializationInfo
@@ -149,7 +147,7 @@ class Message:
 
 
 #: The type of everything that is shown to the operator: plain text, or a message with commands and options.
-Wording: TypeAlias = str | Message
+Wording = str | Message
 
 
 class Command(Message):

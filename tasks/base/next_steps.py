@@ -1,7 +1,5 @@
 """What an operator has to do, as data: the numbered steps of a piece of advice or of an error."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal

@@ -1,7 +1,5 @@
 """Wait until a condition holds, by checking it repeatedly."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import time

@@ -1,7 +1,5 @@
 """A web proxy is for downloads and stores. Members and our own Prefect server are reached directly."""
 
-from __future__ import annotations
-
 import os
 from urllib.parse import urlsplit
 

@@ -9,20 +9,19 @@ This module runs tasks in threads. A flow that Prefect runs has another :class:`
 task (see :mod:`flows.runtime.prefect.run`).
 """
 
-from __future__ import annotations
-
 import inspect
 import threading
 import time
 import uuid
+from annotationlib import Format
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from functools import partial
+from functools import cached_property, partial
 from types import TracebackType
-from typing import Any, Generic, Literal, ParamSpec, Protocol, Self, TypeVar
+from typing import Any, Literal, Protocol, Self
 
 from tasks.base.config.current_cluster import get_retry_settings
 from tasks.base.messages import Wording
@@ -32,10 +31,6 @@ from tasks.base.output.progress import emit, warn_about_retry
 from tasks.base.output.snapshot_list import SnapshotList
 from tasks.errors import EtcdFlowsError, InputError
 
-P = ParamSpec("P")
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
-
 #: Tasks that run at the same time: more than a cluster has members.
 THREADS = 32
 
@@ -43,10 +38,10 @@ THREADS = 32
 RetryCondition = Callable[[BaseException], bool]
 
 
-class Pending(Protocol[T_co]):
+class Pending[T](Protocol):
     """The result of a submitted task."""
 
-    def result(self) -> T_co:
+    def result(self) -> T:
         """Wait for the result. Raises the task's error."""
 
 
@@ -76,7 +71,7 @@ def _is_node(run: Run) -> bool:
 
 
 @dataclass(frozen=True)
-class TaskCall(Generic[T]):
+class TaskCall[T]:
     """One execution of a task, as a :class:`Run` gets it. To make a task, use :func:`task`, which explains the fields.
 
     Args:
@@ -113,7 +108,7 @@ class TaskCall(Generic[T]):
 
 
 @dataclass(eq=False)
-class Task(Generic[P, T]):
+class Task[**P, T]:
     """A function that was made a task by :func:`task`."""
 
     function: Callable[P, T]
@@ -132,13 +127,18 @@ class Task(Generic[P, T]):
         run, call = current_run(), self._bind(*args, **kwargs)
         return run.run_node(call) if _is_node(run) else run.run_with_retries(call)
 
+    @cached_property
+    def _signature(self) -> inspect.Signature:
+        # Evaluating the annotations would import what they name.
+        return inspect.signature(self.function, annotation_format=Format.STRING)
+
     def _bind(self, *args: P.args, **kwargs: P.kwargs) -> TaskCall[T]:
-        arguments = inspect.signature(self.function).bind(*args, **kwargs).arguments
+        arguments = self._signature.bind(*args, **kwargs).arguments
         label = self.label.format(**arguments) if arguments else self.label
         return TaskCall(self.name, label, partial(self.function, *args, **kwargs), self.retry_if, self.on_failure)
 
 
-def task(
+def task[**P, T](
     name: str,
     label: str = "",
     retry_if: RetryCondition | None = None,
@@ -211,19 +211,19 @@ class Run:
         """Continue the graph where it was suspended: planning adds no nodes, until ``apply_plan`` starts the phases."""
         self.repeats_planning = True
 
-    def submit_node(self, call: TaskCall[T]) -> Pending[T]:
+    def submit_node[T](self, call: TaskCall[T]) -> Pending[T]:
         """Start a task that is a node of the flow's graph."""
         return self.submit_in_thread(call)
 
-    def run_node(self, call: TaskCall[T]) -> T:
+    def run_node[T](self, call: TaskCall[T]) -> T:
         """Execute a task that is a node of the flow's graph."""
         return self.run_with_retries(call)
 
-    def submit_in_thread(self, call: TaskCall[T]) -> Pending[T]:
+    def submit_in_thread[T](self, call: TaskCall[T]) -> Pending[T]:
         """Start :meth:`run_with_retries` in a thread."""
         return self._threads.submit(copy_context().run, self.run_with_retries, call)
 
-    def run_with_retries(self, call: TaskCall[T]) -> T:
+    def run_with_retries[T](self, call: TaskCall[T]) -> T:
         """Execute a task, and retry it after errors that its ``retry_if`` accepts."""
         failed_attempts = 0
         while True:
@@ -277,7 +277,7 @@ class Run:
 _current: ContextVar[Run] = ContextVar("run")
 
 
-def call_with_retries(activity: str, function: Callable[[], T], retry_if: RetryCondition) -> T:
+def call_with_retries[T](activity: str, function: Callable[[], T], retry_if: RetryCondition) -> T:
     """Call a function with the retries of a task, without making it a node of the graph.
 
     Args:

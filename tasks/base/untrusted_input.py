@@ -5,20 +5,16 @@ code has to expect invalid values, whatever they are used for: scripts for other
 calculations.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Annotated, Any, TypeVar, cast
+from typing import Annotated, Any, cast
 from urllib.parse import urlsplit
 
 from pydantic import AfterValidator, Field, TypeAdapter, ValidationError
 
 from tasks.errors import CommandFailed, InputError, replace_control_chars, to_single_line
-
-T = TypeVar("T")
 
 _URL = re.compile(r"(https?|unixs?)://[A-Za-z0-9.:%\[\]_-]{1,300}")
 _MAX_PRINTABLE_CHARS = 500
@@ -66,7 +62,7 @@ def _get_adapter(kind: Any) -> TypeAdapter[Any]:
     return TypeAdapter(kind)
 
 
-def build_validated(kind: type[T], /, **values: Any) -> T:
+def build_validated[T](kind: type[T], /, **values: Any) -> T:
     """Create a dataclass; each value is validated by the type of its field.
 
     Raises:

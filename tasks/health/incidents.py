@@ -1,7 +1,5 @@
 """The incidents that a verdict opens, and those that it ends. Pure, except for the wording of commands."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import datetime
 

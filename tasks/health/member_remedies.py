@@ -3,8 +3,6 @@
 Each function returns the text of a remedy, and names only commands that this cluster supports.
 """
 
-from __future__ import annotations
-
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.commands import build_member_command
 from tasks.base.messages import Command, Message, Wording

@@ -1,10 +1,8 @@
 """The declaration of a check, and its result. CONTRIBUTING.md says how to add one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import KW_ONLY, dataclass
-from typing import Any, Generic, Literal, NamedTuple, TypeVarTuple
+from typing import Any, Literal, NamedTuple
 
 from tasks.base.findings import Finding, FindingLevel
 from tasks.base.host_names import format_host_names
@@ -12,8 +10,6 @@ from tasks.base.messages import Message, Wording
 from tasks.base.output.promises import Promise, PromiseName, PromiseState
 from tasks.health.advice.model import Advice
 from tasks.health.observe import Observation
-
-Facts = TypeVarTuple("Facts")
 
 #: Who runs a check. ``members`` and ``stores`` together are check-cluster and ``status``; the checks of ``stores`` ask
 #: no host or member, so that the overview page can repeat them after each backup. ``preflight`` is for hosts that
@@ -23,7 +19,7 @@ Selection = Literal["members", "stores", "preflight", "member-host", "doctor"]
 
 
 @dataclass(frozen=True, eq=False)
-class Check(Generic[*Facts]):
+class Check[*Facts]:
     """All that is decided about a check. Each module of checks lists its own in ``CHECKS``.
 
     Args:
@@ -75,7 +71,7 @@ class Check(Generic[*Facts]):
 AnyCheck = Check[*tuple[Any, ...]]
 
 
-def preflight_check(
+def preflight_check[*Facts](
     check_id: str,
     reads: Callable[[Observation], Iterable[tuple[*Facts]]],
     judge: Callable[[*Facts], Finding | Iterable[Finding]],
@@ -86,7 +82,7 @@ def preflight_check(
     return Check(check_id, reads, judge, selections=("preflight", *other_selections), blocks=flows)
 
 
-def doctor_check(
+def doctor_check[*Facts](
     check_id: str,
     reads: Callable[[Observation], Iterable[tuple[*Facts]]],
     judge: Callable[[*Facts], Finding | Iterable[Finding]],

@@ -1,13 +1,11 @@
 """What checks judge: the hosts and members as they were read, and further facts, each read once when it is needed."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import cached_property, wraps
-from typing import Any, TypeVar
+from typing import Any
 
 from tasks.base.config.cluster import Cluster, Host
 from tasks.base.findings import Finding
@@ -21,8 +19,6 @@ from tasks.machines.etcd.members import ClusterView
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.preflight.connectivity import ConnectionResult
 from tasks.machines.preflight.probe import HostProbe
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -103,7 +99,7 @@ class Observation:
         return replace(self, evidence=replace(self.evidence, **fields))
 
 
-def fact(read: Callable[[Observation], T]) -> Callable[[Observation], T]:
+def fact[T](read: Callable[[Observation], T]) -> Callable[[Observation], T]:
     """Make a function a fact: it is called once for an observation, however many checks ask."""
 
     @wraps(read, updated=())

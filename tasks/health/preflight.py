@@ -1,7 +1,5 @@
 """The checks of hosts before they get a member, and the refusals that follow from them. Nothing is changed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 

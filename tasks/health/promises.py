@@ -1,7 +1,5 @@
 """What "healthy" means: five promises, each of which is kept only with evidence (design.md#promises). Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from tasks.base.messages import Message, Wording, join_messages

@@ -1,7 +1,5 @@
 """The one list of checks, and how a selection from it is run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import cache, partial

@@ -1,7 +1,5 @@
 """Whether the service may start a repair that nobody has asked for. Pure. See design.md#repairs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """When this machine has last replaced each member. Prefect does not know all runs of the command line."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from datetime import UTC, datetime
 

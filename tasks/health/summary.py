@@ -1,7 +1,5 @@
 """The figures of a cluster in one line: sizes, and the ages of its backups. Nothing is judged here."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import NamedTuple

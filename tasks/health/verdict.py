@@ -3,8 +3,6 @@
 No check is named here; what a finding means is in the declaration of its check.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property

@@ -1,27 +1,21 @@
 """Work in parallel: on all hosts, and in threads that run with their caller's context variables."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import copy_context
 from functools import partial
-from typing import Generic, NamedTuple, ParamSpec, TypeVar
+from typing import NamedTuple
 
 from tasks.base.config.cluster import Host, MemberEndpoint
 from tasks.base.run import Pending
 from tasks.errors import EtcdFlowsError, raise_if_errors
 from tasks.machines.ssh.errors import SshTarget, classify_ssh_error
 
-P = ParamSpec("P")
-T = TypeVar("T")
-MemberT = TypeVar("MemberT", bound=Host | MemberEndpoint)
-
 ErrorsByHost = dict[str, EtcdFlowsError]
 
 
-class ParallelResults(NamedTuple, Generic[T]):
+class ParallelResults[T](NamedTuple):
     """The results of the hosts (or stores) that have succeeded, and the errors of the others, both by name."""
 
     results: dict[str, T]
@@ -41,7 +35,9 @@ class ParallelResults(NamedTuple, Generic[T]):
         return self.results
 
 
-def run_on_hosts(hosts: Iterable[MemberT], submit: Callable[[MemberT], Pending[T]]) -> ParallelResults[T]:
+def run_on_hosts[MemberT: Host | MemberEndpoint, T](
+    hosts: Iterable[MemberT], submit: Callable[[MemberT], Pending[T]]
+) -> ParallelResults[T]:
     """Start work for every host, and wait for all of it, even if some fails: none may outlast the flow.
 
     Args:
@@ -50,7 +46,7 @@ def run_on_hosts(hosts: Iterable[MemberT], submit: Callable[[MemberT], Pending[T
     return collect_results({host.name: submit(host) for host in hosts})
 
 
-def collect_results(pending: Mapping[str, Pending[T]]) -> ParallelResults[T]:
+def collect_results[T](pending: Mapping[str, Pending[T]]) -> ParallelResults[T]:
     """The second half of :func:`run_on_hosts`: for stores, and for callers that do something else before they wait.
 
     Args:
@@ -66,7 +62,7 @@ def collect_results(pending: Mapping[str, Pending[T]]) -> ParallelResults[T]:
     return ParallelResults(results, errors)
 
 
-def in_thread(function: Callable[[MemberT], T]) -> Callable[[MemberT], Future[T]]:
+def in_thread[MemberT: Host | MemberEndpoint, T](function: Callable[[MemberT], T]) -> Callable[[MemberT], Future[T]]:
     """Let :func:`run_on_hosts` call a function that is no task: it is neither retried nor a node of the graph."""
 
     def submit(host: MemberT) -> Future[T]:
@@ -81,12 +77,12 @@ def in_thread(function: Callable[[MemberT], T]) -> Callable[[MemberT], Future[T]
 class ContextThreadPool(ThreadPoolExecutor):
     """A thread pool whose work runs in the context of its caller, so that messages name the same cluster."""
 
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Schedule a call that runs with a copy of the caller's context variables."""
         return super().submit(partial(copy_context().run, fn, *args, **kwargs))
 
 
-def start_in_daemon_thread(work: Callable[[], T], name: str) -> Future[T]:
+def start_in_daemon_thread[T](work: Callable[[], T], name: str) -> Future[T]:
     """Start work that may hang forever, and must then not keep the process from ending; returns its future result."""
     result = Future[T]()
 

@@ -4,8 +4,6 @@ All methods run on this machine, alternating. The time of etcd-flows is that of 
 signature and retention.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

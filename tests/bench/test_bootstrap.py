@@ -5,8 +5,6 @@ parallel; it ends with the first linearizable read on every member. Absolute tim
 All times include the start of the interpreter. The tests assert nothing about time.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 Flows also run in Prefect. That adds about the same to each, so only some do.
 """
 
-from __future__ import annotations
-
 import shlex
 import sys
 from collections import defaultdict
@@ -188,7 +186,7 @@ class Operator:
 
 
 #: The name of a situation, the operator in it, and the commands to time until the next one is asked for.
-Situations = Generator[tuple[str, Operator, Sequence[Case]], None, None]
+Situations = Generator[tuple[str, Operator, Sequence[Case]]]
 
 
 def small_cluster(mirror: Path, environ: dict[str, str]) -> Situations:

@@ -4,8 +4,6 @@ One member on this machine, 1 GB of data, a client that writes 1,000 times a sec
 shortest interval that is meant to work without clients noticing.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -5,8 +5,6 @@ docs/sizes.md. All cluster files have the `endpoints` of the same three members,
 With ``-k deploy``, only the time of ``deploy`` is measured.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -3,8 +3,6 @@
 The hosts share one disk, of which this needs 55 GB. So the cluster grows to three members only after the restore.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from concurrent.futures import ThreadPoolExecutor

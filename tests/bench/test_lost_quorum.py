@@ -3,8 +3,6 @@
 Each case can run alone, as with ``make bench ONLY='lost_quorum and small and restarted'``.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Target: at most 40 requests for each command. Before retention removes anything,
 store itself.
 """
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path

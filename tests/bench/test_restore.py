@@ -6,8 +6,6 @@ everything that it does: lock, hashes, record, verification. The others end with
 member, and verify nothing. For all of them, the same client measures for how long it can't write.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

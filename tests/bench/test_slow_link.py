@@ -3,8 +3,6 @@
 The store is a directory on the laptop, which reaches SSH and the client ports.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """What someone without the password can do to the server of `etcd-flows serve`."""
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Iterator

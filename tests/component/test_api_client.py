@@ -1,7 +1,5 @@
 """Requests to an API behind TLS and a login, as with a proxy in front of Prefect's server."""
 
-from __future__ import annotations
-
 import base64
 import http.server
 import os

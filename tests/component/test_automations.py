@@ -1,7 +1,5 @@
 """When the automations send their messages, on a real server, with shortened times."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A cluster is not called backed up if its backups lack data, or if the next one would fail."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

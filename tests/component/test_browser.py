@@ -4,8 +4,6 @@ The person knows only the link that ``serve`` prints, and clicks on what they se
 on one cluster, so they run in this order.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """The clients of a cluster: their users, their certificates, and their logins after a restore."""
 
-from __future__ import annotations
-
 import shutil
 from functools import partial
 from pathlib import Path

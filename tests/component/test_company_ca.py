@@ -1,7 +1,5 @@
 """A cluster whose CA is an intermediate that openssl has made, as docs/company-ca.md describes it."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

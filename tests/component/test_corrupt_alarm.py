@@ -1,7 +1,5 @@
 """etcd raises its CORRUPT alarm, and the advice of check-cluster ends it without spreading the damage."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shlex

@@ -1,7 +1,5 @@
 """The whole demo as a user runs it: the installed program, outside the checkout, with nothing prepared."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

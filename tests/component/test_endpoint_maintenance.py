@@ -1,7 +1,5 @@
 """maintain-cluster and check-cluster with nothing but the client ports of a cluster as kubeadm runs it."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

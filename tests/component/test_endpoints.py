@@ -3,8 +3,6 @@
 There is no SSH access to it. The tests share the cluster, and run in order.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """Wrong values and combinations, generated from the declarations, end as the user's mistake in every form."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from importlib import import_module

@@ -1,7 +1,5 @@
 """A member whose client port serves only gRPC, as in k3s and rke2."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Hostile members and mirrors whose responses are too large, too slow, or contain forged text."""
 
-from __future__ import annotations
-
 import contextlib
 import socketserver
 import threading

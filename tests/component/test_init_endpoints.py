@@ -1,7 +1,5 @@
 """``init`` for an etcd that is not reached directly, and with places for backups that need more than their name."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

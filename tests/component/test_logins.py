@@ -1,7 +1,5 @@
 """Whatever etcdctl reaches can be backed up: over http, TLS and mutual TLS, with and without a password."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

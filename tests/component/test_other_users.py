@@ -1,7 +1,5 @@
 """Other users of the operator's machine can neither influence its commands nor use Prefect's API."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -3,8 +3,6 @@
 The tests share a server, a worker and the cluster prod-a, and run in order.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """etcd-flows as it is installed: the wheel's files, the flows' entrypoints, and documented commands without hosts."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """What must survive a power cut does, on a disk that loses all unsynced data. ``make interruptions`` has real hosts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Our changes to Prefect's server, and our use of its API."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The example configuration of docs/operations.md in a real nginx: who can call what in Prefect's API."""
 
-from __future__ import annotations
-
 import http.server
 import json
 import threading

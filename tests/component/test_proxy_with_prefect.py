@@ -1,7 +1,5 @@
 """A real Prefect server behind the documented proxy: a viewer can use the UI, and finds no secret."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Upgrades rehearsed on copies of a real cluster, which serves writes meanwhile."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

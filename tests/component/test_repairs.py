@@ -1,7 +1,5 @@
 """A check that a worker runs prepares the repair of an emptied member, and only the cluster's receivers hear of it."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

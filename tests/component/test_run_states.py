@@ -1,7 +1,5 @@
 """States, results and logs of our flows on a real Prefect server, when another flow calls them."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

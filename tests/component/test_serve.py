@@ -1,7 +1,5 @@
 """`etcd-flows serve` on one machine: schedules, triggers, a restore by plain HTTP, restarts, and no leaked secret."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -3,8 +3,6 @@
 `make soak` runs it for two hours; `make test-all` for as many faults as fit into 20 minutes.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import time

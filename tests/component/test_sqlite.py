@@ -1,7 +1,5 @@
 """Prefect's server on SQLite does not freeze when a statement has failed."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sqlite3

@@ -1,7 +1,5 @@
 """What the command line says if etcd does not accept the client certificate, and there is no SSH."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Upgrades on loopback that repair what older versions of etcd have left in a cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

@@ -4,8 +4,6 @@ The schema names the settings, and full.yaml has a valid value for each. Both a 
 value. What the real parser of a file reads must then differ in that text only.
 """
 
-from __future__ import annotations
-
 import configparser
 import copy
 import html

@@ -1,7 +1,5 @@
 """With a web proxy in the worker's environment, downloads and stores use it, and nothing else does."""
 
-from __future__ import annotations
-
 import os
 import socketserver
 import subprocess

@@ -4,8 +4,6 @@ Neither listens on a port, nor unpickles anything, like all runs that tests star
 tests/support/site/sitecustomize.py.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """Beyond one machine: backups of many clusters queue on PostgreSQL; two workers share them, one is killed."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Fixtures of the end-to-end tests: the command line, with and without a Prefect server."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.cli.cluster_cli import ClusterCli

@@ -3,8 +3,6 @@
 ``make promises`` runs this, in about two hours. ``FAULTS`` selects some, by a regular expression for their names.
 """
 
-from __future__ import annotations
-
 import os
 import re
 

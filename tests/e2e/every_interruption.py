@@ -3,8 +3,6 @@
 Too slow for every test run; :mod:`tests.e2e.test_interrupted` has a sample of it.
 """
 
-from __future__ import annotations
-
 from itertools import count
 from typing import NamedTuple
 

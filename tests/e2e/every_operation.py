@@ -3,8 +3,6 @@
 Part of ``make interruptions``; :mod:`tests.e2e.test_members` and :mod:`tests.e2e.test_maintenance` have a sample of it.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

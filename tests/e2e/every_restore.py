@@ -3,8 +3,6 @@
 Part of ``make interruptions``: too slow for every test run; :mod:`tests.e2e.test_restore` has a sample.
 """
 
-from __future__ import annotations
-
 import json
 import time
 

@@ -4,8 +4,6 @@ Not part of the suite: its image takes a minute to make, and its backups wait fo
 or ``pytest tests/e2e/every_service.py``; 15 minutes.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -4,8 +4,6 @@ Part of ``make interruptions``. The files that each host shows are compared with
 missing sync without waiting for a power cut at the wrong moment. The tests of one cluster run in order.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Clusters of other tools are adopted while clients write, and get their previous setup back with the current data."""
 
-from __future__ import annotations
-
 import httpx
 import pytest
 import yaml

@@ -3,8 +3,6 @@
 The tests share one cluster, and run in order. Each leaves it healthy.
 """
 
-from __future__ import annotations
-
 import shutil
 from typing import Any
 

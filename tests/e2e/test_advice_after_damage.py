@@ -3,8 +3,6 @@
 Most tests share one cluster, and run in order. Each leaves it healthy.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

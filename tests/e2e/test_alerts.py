@@ -3,8 +3,6 @@
 Others are in test_monitoring.py and tests/component/monitoring/test_remedies.py.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

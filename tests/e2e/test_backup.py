@@ -1,7 +1,5 @@
 """snapshot-backup on real hosts, into a directory and an S3 server in parallel."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Iterator

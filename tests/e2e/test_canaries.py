@@ -4,8 +4,6 @@ Searched: all output, debug logs, Prefect's database (with artifacts and paramet
 worker, journals, and every file that was written, with its mode.
 """
 
-from __future__ import annotations
-
 import base64
 import subprocess
 import sys

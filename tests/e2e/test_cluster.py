@@ -1,7 +1,5 @@
 """Three bare hosts become one healthy cluster, which checks and further bootstraps leave unchanged."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """The guide to CronJobs, followed on a node of the real kubeadm."""
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 from collections.abc import Iterator

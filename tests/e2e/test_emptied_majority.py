@@ -3,8 +3,6 @@
 See design.md#emptied-members.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

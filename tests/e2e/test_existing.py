@@ -4,8 +4,6 @@ The control plane is kubeadm's, with a stand-in for the kubelet and its containe
 ``test_kubeadm.py`` has the real ones, which take minutes.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 All tests share the same bare hosts. Faults that preflight checks find are in :mod:`tests.e2e.test_preflight`.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 The old code is run, so its keys exist only during the test.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

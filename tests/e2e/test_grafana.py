@@ -4,8 +4,6 @@ release.
 The tests of each release share one cluster, and run in order.
 """
 
-from __future__ import annotations
-
 import shlex
 import socket
 import subprocess

@@ -4,8 +4,6 @@ Each kind gets one cluster of one member, which every test leaves running. A new
 static pod has the stand-in for the kubelet (``tests/lab/kubelet.sh``); ``test_kubeadm.py`` has the real one.
 """
 
-from __future__ import annotations
-
 import hashlib
 import shlex
 import tempfile

@@ -3,8 +3,6 @@
 ``tests/component/hosts/test_privileges.py`` tries a link at every name, step by step.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """``init`` on hosts behind a ProxyCommand, with a password for sudo, with k3s, or with an old etcd."""
 
-from __future__ import annotations
-
 import os
 import pty
 import subprocess

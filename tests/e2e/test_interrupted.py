@@ -3,8 +3,6 @@
 :mod:`tests.e2e.every_interruption` interrupts every step separately.
 """
 
-from __future__ import annotations
-
 import signal
 
 import pytest

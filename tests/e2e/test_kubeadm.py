@@ -1,7 +1,5 @@
 """Three control-plane nodes of the real kubeadm, kubelet and containerd; the tests share them, and run in order."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

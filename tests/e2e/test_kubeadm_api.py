@@ -1,7 +1,5 @@
 """A restore succeeds only if the API works. The tests share one node of the real kubeadm, and run in order."""
 
-from __future__ import annotations
-
 import base64
 
 import pytest

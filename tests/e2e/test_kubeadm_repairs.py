@@ -3,8 +3,6 @@
 kubeadm creates the cluster once. Each test boots the nodes from images of that state, and has an operator of its own.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

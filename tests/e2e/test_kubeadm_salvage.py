@@ -3,8 +3,6 @@
 The tests share the node, and run in order.
 """
 
-from __future__ import annotations
-
 import base64
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """With only the store and two keys left, a control plane of the real kubeadm is restored on other machines."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

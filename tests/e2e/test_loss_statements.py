@@ -3,8 +3,6 @@
 The tests share the hosts, and each leaves a healthy cluster.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

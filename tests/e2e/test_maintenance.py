@@ -1,7 +1,5 @@
 """A running cluster is maintained while clients write: settings, databases, certificates. All on the same cluster."""
 
-from __future__ import annotations
-
 import ssl
 from contextlib import ExitStack
 

@@ -1,7 +1,5 @@
 """Members are rebuilt, moved, added and removed while the others serve. The tests share a cluster, and run in order."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Iterator

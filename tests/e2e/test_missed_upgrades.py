@@ -1,7 +1,5 @@
 """Hosts are reset to what they had two minor versions ago."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import tempfile

@@ -3,8 +3,6 @@
 Grafana is a stand-in here; see test_grafana.py. The tests share one cluster, and run in order.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

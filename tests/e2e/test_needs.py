@@ -3,8 +3,6 @@
 And no data is deleted on the strength of a snapshot that can't be opened. The tests share one cluster.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager

@@ -1,7 +1,5 @@
 """One unusual setting or fault does not make the reports say more than it shows."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path

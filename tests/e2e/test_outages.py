@@ -1,7 +1,5 @@
 """With the default `retries`, a run outlasts an outage of a host, but does not wait for one that never responded."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The published tasks on real hosts, with the example of docs/prefect.md that reboots all of them."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence

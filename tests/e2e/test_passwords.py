@@ -1,7 +1,5 @@
 """Repairs and restores over SSH of a cluster that needs a password."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

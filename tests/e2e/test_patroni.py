@@ -1,7 +1,5 @@
 """A Patroni pair with PostgreSQL keeps its primary while the etcd cluster behind it is worked on."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

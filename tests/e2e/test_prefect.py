@@ -1,7 +1,5 @@
 """A Prefect server records the runs; without one, or with a dead one, flows still work."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Problems of hosts are reported with a remedy before anything is changed."""
 
-from __future__ import annotations
-
 import json
 import urllib.request
 from collections.abc import Callable

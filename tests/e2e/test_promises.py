@@ -1,7 +1,5 @@
 """An intact cluster makes all promises, and faults that were once called healthy are not; every_fault.py tries all."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

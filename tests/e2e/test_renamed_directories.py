@@ -1,7 +1,5 @@
 """An operator renames or copies a data directory. Without a state file, etcd is still started on the current data."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lab.hosts import LabHost

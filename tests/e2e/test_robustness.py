@@ -1,7 +1,5 @@
 """Histories that once failed, replayed with the operator and the judge of ``make robustness``."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.cli.cluster_cli import CliResult, etcdctl

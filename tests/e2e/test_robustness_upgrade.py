@@ -1,7 +1,5 @@
 """Histories with an upgrade that once failed. Unlike those of ``test_robustness.py``, they start with etcd 3.6."""
 
-from __future__ import annotations
-
 import pytest
 
 from tasks.base.config.release import NEWEST_ETCD_VERSIONS

@@ -3,8 +3,6 @@
 The tests share the hosts and the bucket, and run in order.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 from contextlib import closing

@@ -3,8 +3,6 @@
 The tests share the hosts, and run in order.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """With only the store and two keys left, a cluster is restored on another host, and cloned."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

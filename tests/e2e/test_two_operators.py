@@ -1,7 +1,5 @@
 """Two operators work on one cluster: the second is refused, and finishes the restore after the first is killed."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The reason why etcd does not start is quoted from systemd or etcd, for several kinds of damage to one host."""
 
-from __future__ import annotations
-
 import re
 import time
 

@@ -1,7 +1,5 @@
 """etcd is upgraded and downgraded while a client writes continuously. The tests share a cluster, and run in order."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Iterator

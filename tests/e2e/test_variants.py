@@ -1,7 +1,5 @@
 """A cluster that is unusual in every way: newest etcd, no IPv4, two networks, odd names, sudo with a password."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 See design.md#voters.
 """
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """A lab for manual tests: ``python -m tests.lab up [N] | status | down [ID...]`` (``make lab-up`` and so on)."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

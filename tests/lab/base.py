@@ -1,7 +1,5 @@
 """The disk images that lab hosts share as their lowest layer, each made once with debootstrap."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

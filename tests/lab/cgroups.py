@@ -4,8 +4,6 @@
 one tree, and one host's systemd removes, or waits for, the groups of another's units of the same name.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 from pathlib import Path

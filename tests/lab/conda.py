@@ -1,7 +1,5 @@
 """Programs from conda-forge, in the tests' cache. Needs micromamba, but no root."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Programs from Debian packages of another release, unpacked and not installed. Needs apt and dpkg-deb, but no root."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from collections.abc import Sequence

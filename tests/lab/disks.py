@@ -1,7 +1,5 @@
 """Disks that lose all unsynced data in a power cut: ext4 in a file, on a loop device."""
 
-from __future__ import annotations
-
 import fcntl
 import functools
 import hashlib

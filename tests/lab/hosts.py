@@ -1,7 +1,5 @@
 """A lab host with faults that tests can inject into its logins, network and disk."""
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 import shutil

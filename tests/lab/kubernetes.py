@@ -4,8 +4,6 @@ The programs come from conda-forge, and the images are made from them here. The 
 must not change it: they limit no resources, and run no kube-proxy.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import io

@@ -4,8 +4,6 @@ Each lab has an id, so several can run in parallel, all with the same addresses:
 198.18.1.0/24 (reserved for tests, RFC 2544), fd00:198:18::/64 and fd00:198:18:1::/64. This machine is .1 in each.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json
@@ -163,7 +161,7 @@ class Lab:
 def _state(lab_id: str) -> dict[str, Any]:
     try:
         state: dict[str, Any] = json.loads((LABS / lab_id / "lab.json").read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {"owner": {"pid": 0, "start": 0}, "processes": []}
     return state
 

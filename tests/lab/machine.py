@@ -4,8 +4,6 @@ A host is a systemd-nspawn container in a network namespace of its own, on an ov
 power cut kills its processes. With ``has_real_power_cuts``, its disks also lose everything that was not synced.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import shlex

@@ -5,8 +5,6 @@ the card and large segments stay valid. Run as a script: ``relay.py FROM TO DELA
 The rate is that of each direction, and may be ``inf``.
 """
 
-from __future__ import annotations
-
 import collections
 import random
 import select

@@ -4,8 +4,6 @@ A release is looked for in the cache, then downloaded from the project's release
 modules. Run as a script to fill the cache: ``python -m tests.lab.releases [default | VERSION...]``.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import http.server

@@ -1,7 +1,5 @@
 """A machine outside the lab's network, like a laptop with a VPN: a namespace behind :mod:`tests.lab.relay`."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

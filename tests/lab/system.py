@@ -1,7 +1,5 @@
 """The Linux features that the lab needs: namespaces, mounts, locks, and process handles that survive reused ids."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import fcntl
@@ -14,9 +12,6 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
-
-T = TypeVar("T")
 
 NETNS_DIR = Path("/run/netns")
 CLONE_NEWNET = 0x40000000
@@ -194,18 +189,18 @@ def enter_namespace(namespace: str) -> None:
         _setns(handle.fileno())
 
 
-def run_in_namespace(namespace: str, work: Callable[[], T]) -> T:
+def run_in_namespace[T](namespace: str, work: Callable[[], T]) -> T:
     """Call ``work`` in a temporary thread in a network namespace, and return its result."""
     with (NETNS_DIR / namespace).open() as handle:
         return _run_in_thread(handle.fileno(), work)
 
 
-def run_outside_lab(work: Callable[[], T]) -> T:
+def run_outside_lab[T](work: Callable[[], T]) -> T:
     """Call ``work``, such as a download, in the original network namespace, even after :func:`enter_namespace`."""
     return work() if _original_namespace is None else _run_in_thread(_original_namespace, work)
 
 
-def _run_in_thread(descriptor: int, work: Callable[[], T]) -> T:
+def _run_in_thread[T](descriptor: int, work: Callable[[], T]) -> T:
     results: list[T] = []
     errors: list[BaseException] = []
 

@@ -5,8 +5,6 @@ may give that port to another worker or to any outgoing connection. So these por
 range (ip(7), ``ip_local_port_range``), and each process takes them from blocks that it has reserved.
 """
 
-from __future__ import annotations
-
 import errno
 import random
 import socket

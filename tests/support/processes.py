@@ -1,7 +1,5 @@
 """Process trees from ``/proc``, and running a command as an unprivileged user."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """What people see is kept in ``tests/screens``, so that a change of wording shows in a diff."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

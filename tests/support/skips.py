@@ -1,7 +1,5 @@
 """Skipping a test that this machine can't run, so that the summary reports it as NOT RUN."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lab.disks import disks_unavailable_reason

@@ -1,7 +1,5 @@
 """How CI evaluates pip-audit's report."""
 
-from __future__ import annotations
-
 from tests.support.ci.audit import evaluate_audit
 
 # As pip-audit 2.10 writes it.

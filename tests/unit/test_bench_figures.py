@@ -1,7 +1,5 @@
 """The page that `make bench` writes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.support.bench.figures import INTRODUCTION, Figure, publish_figure

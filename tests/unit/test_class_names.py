@@ -1,7 +1,5 @@
 """A class's name says which class it is, so that a search or an editor's import finds the right one."""
 
-from __future__ import annotations
-
 import ast
 from collections import defaultdict
 from pathlib import Path

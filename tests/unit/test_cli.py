@@ -1,7 +1,5 @@
 """The command line as users meet it, without a flow being run."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import json

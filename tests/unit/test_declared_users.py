@@ -1,7 +1,5 @@
 """Which changes of ``clients`` take access away, and what a cluster file may declare."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Which deployments are registered, and how those on a server are updated."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

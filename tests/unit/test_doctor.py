@@ -1,7 +1,5 @@
 """``etcd-flows doctor``: its findings about machines, files, keys and APIs."""
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

@@ -1,7 +1,5 @@
 """Every error that an operator can get has a remedy."""
 
-from __future__ import annotations
-
 import ast
 import pickle
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Text from a host stays data when our advice is pasted into a shell, or into the cluster file."""
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import replace
 

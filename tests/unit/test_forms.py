@@ -1,7 +1,5 @@
 """The forms in Prefect's UI, of the flows as they are."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -3,8 +3,6 @@
 Each valid sample is changed in many ways, the same in every run. A parser that hangs ends its test by the timeout.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import re

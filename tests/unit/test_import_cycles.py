@@ -1,7 +1,5 @@
 """No modules of the product import each other, not even for types or inside functions."""
 
-from __future__ import annotations
-
 from graphlib import CycleError, TopologicalSorter
 
 import grimp

@@ -1,7 +1,5 @@
 """What ``etcd-flows init`` writes about an etcd that another tool has set up."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

@@ -1,7 +1,5 @@
 """Warnings and log lines of libraries stay out of the terminal."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """No command takes a URL for a path on this machine."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """``etcd-flows logs``: lines of a journal, and of a file."""
 
-from __future__ import annotations
-
 import pytest
 
 from deployments.cli.commands.logs import parse_member_log

@@ -1,7 +1,5 @@
 """Commands and options stay data until they are shown, and belong to the cluster that was worked on."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Every command that a message or a page names exists, and takes the options that are shown with it."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

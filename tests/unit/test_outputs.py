@@ -1,7 +1,5 @@
 """The schemas of ``--json`` are valid, reject invalid documents, and accept every kind of result."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

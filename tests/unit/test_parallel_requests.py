@@ -1,7 +1,5 @@
 """Parallel requests: all are made, unless one fails; then no further one starts."""
 
-from __future__ import annotations
-
 import threading
 import time
 

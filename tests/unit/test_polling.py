@@ -1,7 +1,5 @@
 """When a wait makes its attempts, and when it ends."""
 
-from __future__ import annotations
-
 import pytest
 
 from tasks.base.polling import NO_TIMEOUT, poll_for

@@ -1,7 +1,5 @@
 """The settings of Prefect's server: Prefect recognizes them, and the server's systemd unit has them too."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The README and the guides describe only what exists."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """What the receivers of a cluster file get through Prefect's blocks."""
 
-from __future__ import annotations
-
 import http.server
 import json
 import threading

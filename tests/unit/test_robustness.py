@@ -1,7 +1,5 @@
 """The pure parts of ``make robustness``: histories as text, from seeds and shortened, and commands in messages."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

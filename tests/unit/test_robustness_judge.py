@@ -1,7 +1,5 @@
 """The judge of ``make robustness`` accepts an honest product, and rejects each sabotaged one for the right rule."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Ten times as much data takes about ten times as long, not a hundred times."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """What ``service install`` reads in a cluster file and in a unit, and how it edits them."""
 
-from __future__ import annotations
-
 import os
 from contextlib import nullcontext
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Long shell scripts are ``.sh`` files, which shellcheck reads, and are loaded at import."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

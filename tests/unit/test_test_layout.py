@@ -1,7 +1,5 @@
 """Helpers are in tests/support and tests/lab, so that changing or deleting a test file breaks no other."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

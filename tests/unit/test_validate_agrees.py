@@ -1,7 +1,5 @@
 """``validate`` refuses what other commands would, and one bad file does not affect the other clusters."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The dashboard for backups and restores: how much data would be lost, and how long a restore would take."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

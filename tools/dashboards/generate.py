@@ -1,7 +1,5 @@
 """Writes the dashboards that are shipped: ``python -m tools.dashboards.generate``; a test compares."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass

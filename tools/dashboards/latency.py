@@ -1,7 +1,5 @@
 """The dashboard for the latency of the members' disks and network."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from tools.dashboards.panels import (

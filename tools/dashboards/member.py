@@ -1,7 +1,5 @@
 """The dashboard for one member."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from grafana_foundation_sdk.models.common import BigValueTextMode

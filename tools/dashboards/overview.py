@@ -1,7 +1,5 @@
 """The overview dashboard of a cluster: health, database size, and client requests."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from grafana_foundation_sdk.models.common import BigValueTextMode

@@ -1,10 +1,7 @@
 """The kinds of panels that our dashboards are made of. Each has a unit, a description, and a text for no data."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias, TypeVar
 
 from grafana_foundation_sdk.builders import common as common_builders
 from grafana_foundation_sdk.builders import dashboard as builders
@@ -17,8 +14,7 @@ from grafana_foundation_sdk.models.prometheus import PromQueryFormat
 
 from tasks.operations.monitoring.rules import FLOWS_SCRAPE_JOB, promql_selector
 
-Panel: TypeAlias = Builder[models.Panel]
-_Kind = TypeVar("_Kind", timeseries.Panel, stat.Panel, gauge.Panel, heatmap.Panel, table.Panel)
+type Panel = Builder[models.Panel]
 #: Colours, each with the value from which it applies; None for the lowest.
 Steps = Sequence[tuple[float | None, str]]
 
@@ -93,7 +89,9 @@ def _mappings(texts: Mapping[str, tuple[str, str]]) -> list[models.ValueMapping]
     return [models.ValueMap(mappings)] if mappings else []
 
 
-def _base_panel(kind: _Kind, title: str, description: str, unit: str, empty: str, width: int, height: int) -> _Kind:
+def _base_panel[Kind: (timeseries.Panel, stat.Panel, gauge.Panel, heatmap.Panel, table.Panel)](
+    kind: Kind, title: str, description: str, unit: str, empty: str, width: int, height: int
+) -> Kind:
     """Set the options that every panel has."""
     builder = kind.title(title).description(description).datasource(SOURCE)
     return builder.unit(unit).no_value(empty).span(width).height(height)

@@ -4,8 +4,6 @@
 shipped dashboards; the picture has a white background, and no scripts or links.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -1,7 +1,5 @@
 """``python -m tools.frozen_stores COMMIT`` adds the two stores of a release to ``tests/frozen_stores``."""
 
-from __future__ import annotations
-
 import getpass
 import io
 import json

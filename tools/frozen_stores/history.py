@@ -3,8 +3,6 @@
 A release that writes a new kind adds a step here, and the kind to the table in ``test_frozen_stores.py``.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

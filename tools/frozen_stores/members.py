@@ -1,7 +1,5 @@
 """The one member on loopback whose backups a frozen store has: one that the release builds, or another tool's."""
 
-from __future__ import annotations
-
 import base64
 import json
 import shutil

@@ -4,8 +4,6 @@ A fixed date in the past makes a store mean the same on whichever day it is test
 all that expires has expired.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

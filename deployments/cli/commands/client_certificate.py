@@ -1,7 +1,5 @@
 """``etcd-flows client-certificate``: a certificate for an application, with the settings that it needs."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime

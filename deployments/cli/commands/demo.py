@@ -5,8 +5,6 @@ special: all are this machine (``connection: local``), and supervisor replaces s
 use it, too.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import shlex

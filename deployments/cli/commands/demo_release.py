@@ -1,7 +1,5 @@
 """Where the demo gets etcd: the official release, or else an installed etcd, or else Debian's package."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

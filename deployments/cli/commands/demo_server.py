@@ -1,7 +1,5 @@
 """``etcd-flows serve`` for ``demo --ui``: a server and a worker with their files in the demo's directory."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """``etcd-flows deploy``: register the deployments and automations of all cluster files with a Prefect server."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Collection, Iterator

@@ -4,8 +4,6 @@ This module checks the machine and its cluster files. For each cluster, it runs 
 ``doctor`` in :mod:`tasks.health.checks`: all in parallel, and with a timeout.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import shlex

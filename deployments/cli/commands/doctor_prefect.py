@@ -1,7 +1,5 @@
 """The checks of ``doctor`` for Prefect's API."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import stat
@@ -145,7 +143,7 @@ def server_password_findings(environ: Mapping[str, str]) -> list[Finding]:
 def _version_finding(api_name: str, body: str, installed: str) -> Finding:
     try:
         server_version, client_version = Version(str(from_json(body))), Version(installed)
-    except (ValueError, InvalidVersion):
+    except ValueError, InvalidVersion:
         return Finding(
             "warning", PREFECT_API_CHECK, f"{api_name} does not report its version", None, "is it Prefect's API?"
         )

@@ -1,7 +1,5 @@
 """``etcd-flows etcdctl``: run etcdctl on this machine, logged in to a cluster."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """``etcd-flows history``: what has happened to keys, and the command that undoes it."""
 
-from __future__ import annotations
-
 import math
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The output of ``etcd-flows history``: incidents with their commands, versions, and how far back they are known."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 

@@ -1,7 +1,5 @@
 """``etcd-flows history --show`` and ``--diff``: the value of a version, and what changes did to values."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from contextlib import ExitStack
 from pathlib import Path

@@ -6,8 +6,6 @@ describes the cluster that etcdctl reaches through its ``ETCDCTL_*`` variables.
 The text of the file is in :mod:`deployments.cli.cluster_file_text`.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """``etcd-flows locks``: who holds the lock on a cluster's hosts. Needs no Prefect."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import click

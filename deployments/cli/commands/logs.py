@@ -1,7 +1,5 @@
 """``etcd-flows logs``: the logs of all members, merged by time."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex
@@ -160,7 +158,7 @@ def _parse_entry(line: str) -> dict[str, Any]:
     try:
         entry = from_json(line) if line.startswith("{") else {}
         datetime.fromisoformat(str(entry["ts"])).astimezone(UTC)
-    except (ValueError, KeyError, OverflowError):
+    except ValueError, KeyError, OverflowError:
         return {}
     return dict(entry)
 

@@ -4,8 +4,6 @@ Rules, targets and dashboards are those of :mod:`tasks.operations.monitoring`. S
 reference and its ``pkg/prometheus/promcfg.go`` (a ``jobName`` would replace the label ``job`` of the targets).
 """
 
-from __future__ import annotations
-
 import importlib.resources
 import json
 import re

@@ -1,7 +1,5 @@
 """``etcd-flows pause``: pause a cluster's scheduled runs and alerts until a given time."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from datetime import UTC, datetime

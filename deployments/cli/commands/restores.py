@@ -1,7 +1,5 @@
 """``etcd-flows restores``: list the timelines of a cluster, from the signed manifests in its stores. Needs no host."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import datetime
 

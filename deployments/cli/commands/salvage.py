@@ -1,7 +1,5 @@
 """``etcd-flows salvage``: write a snapshot from a member's damaged data, and report what may be wrong in it."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections import Counter, defaultdict

@@ -4,8 +4,6 @@ An output contains every key in its schema, with ``null`` for unknown values. Ne
 versions may add keys. stdout contains only the document; progress and warnings go to stderr.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import json

@@ -4,8 +4,6 @@ The server, the worker and the watcher of the members are child processes, and a
 without the server. If this process is killed, they end too.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

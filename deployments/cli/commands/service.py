@@ -1,7 +1,5 @@
 """``etcd-flows service install`` and ``service uninstall``; their plans are in :mod:`deployments.service`."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

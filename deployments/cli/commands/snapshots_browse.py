@@ -1,7 +1,5 @@
 """``etcd-flows snapshots browse``, ``get`` and ``etcdctl``: what a snapshot contains, without restoring it."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """``etcd-flows snapshots bundle``: recover cluster file and CA after the loss of all hosts. Needs no Prefect."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

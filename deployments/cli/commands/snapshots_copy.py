@@ -1,7 +1,5 @@
 """``etcd-flows snapshots copy``: copy snapshots and stored changes from one store to another."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """``etcd-flows snapshots fetch``: download a snapshot as a database file for etcd's own tools."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

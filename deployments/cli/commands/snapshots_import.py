@@ -1,7 +1,5 @@
 """``etcd-flows snapshots import``: store a database file from elsewhere as a snapshot."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``etcd-flows snapshots key``: print this machine's public signing key, or sign the backups of another key with it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 

@@ -1,7 +1,5 @@
 """``etcd-flows snapshots list``: the snapshots in all stores of a cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 

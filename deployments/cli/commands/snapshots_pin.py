@@ -1,7 +1,5 @@
 """``etcd-flows snapshots pin``, ``unpin`` and ``acknowledge``: the operator's decisions about a snapshot."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 

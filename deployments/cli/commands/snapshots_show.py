@@ -1,7 +1,5 @@
 """``etcd-flows snapshots show``: everything that is known about one snapshot."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Annotated, Any

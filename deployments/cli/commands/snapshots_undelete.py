@@ -1,7 +1,5 @@
 """``etcd-flows snapshots undelete``: recover deleted snapshots from the old versions that a store keeps."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from datetime import UTC, datetime
 

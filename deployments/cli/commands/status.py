@@ -1,7 +1,5 @@
 """``etcd-flows status``: the verdict of check-cluster for all clusters, at a glance."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator, Sequence

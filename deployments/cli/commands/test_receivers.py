@@ -1,7 +1,5 @@
 """``etcd-flows test-receivers``: send a test message to each receiver of a cluster file. Needs no Prefect server."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import click

@@ -1,7 +1,5 @@
 """``etcd-flows trigger``: start a deployment through the API and follow its run."""
 
-from __future__ import annotations
-
 import difflib
 import logging
 import signal

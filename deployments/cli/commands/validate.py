@@ -1,7 +1,5 @@
 """``etcd-flows validate``: check a cluster file, and list all its problems."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from dataclasses import replace

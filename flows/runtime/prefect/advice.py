@@ -10,8 +10,6 @@
 Files on hosts, and the reports and errors that callers get, keep their command lines.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -106,7 +104,7 @@ def find_deployed_cluster(cluster_argument: str) -> DeployedCluster | None:
             return None
         with get_client(sync_client=True) as client:
             deployment = client.read_deployment_by_name(deployment_name(CheckCluster.flow.name, name))
-    except (InputError, OSError, ObjectNotFound, httpx.HTTPError):
+    except InputError, OSError, ObjectNotFound, httpx.HTTPError:
         return None
     return DeployedCluster(name, deployment.work_pool_name or DEFAULT_WORK_POOL, flow)
 

@@ -1,7 +1,5 @@
 """Secrets and shared keys in Prefect's blocks. Prefect is imported only when a block is used."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from functools import cache

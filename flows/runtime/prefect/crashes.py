@@ -1,7 +1,5 @@
 """The end of a series of crashes. Prefect's server reports the first crash, since no code of ours runs then."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Any
 

@@ -3,8 +3,6 @@
 See design.md#notifications.
 """
 
-from __future__ import annotations
-
 import platform
 from contextlib import suppress
 

@@ -5,8 +5,6 @@ A worker first waits for the hooks of a cancelled run, and then forces the state
 for that state. An automation can't do this, since its message is fixed.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The Prefect flows of our flows, and the states in which their runs end."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Values as people paste them into a form. Unlike a shell, a form passes on what was copied with them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any

@@ -1,10 +1,8 @@
 """The graph of a run in Prefect: each node is a Prefect task that depends on the tasks that came before it."""
 
-from __future__ import annotations
-
 import threading
 from functools import cache
-from typing import Any, Generic, TypeVar
+from typing import Any
 from uuid import UUID
 
 import prefect
@@ -18,10 +16,8 @@ from tasks.base.config.current_cluster import get_retry_settings
 from tasks.base.config.retries import RetrySettings
 from tasks.base.run import Pending, TaskCall
 
-T = TypeVar("T")
 
-
-class _Node(Generic[T]):
+class _Node[T]:
     """A task run, and the task runs that it depends on.
 
     Prefect sees neither the arguments of its work nor the result: they may contain secrets, and Prefect would add an
@@ -65,13 +61,13 @@ class TaskGraph:
         self._lock = threading.Lock()
         self._last_nodes: tuple[_Node[Any], ...] = ()
 
-    def submit(self, call: TaskCall[T]) -> Pending[T]:
+    def submit[T](self, call: TaskCall[T]) -> Pending[T]:
         """Start a task in one of Prefect's threads."""
         node, prefect_task = _Node(self, call, self._last_nodes), _get_prefect_task(call)
         node.future_or_state = prefect_task.submit(call.label, node, wait_for=node.edges)
         return node
 
-    def run(self, call: TaskCall[T]) -> T:
+    def run[T](self, call: TaskCall[T]) -> T:
         """Execute a task in this thread, and return its result."""
         node, prefect_task = _Node(self, call, self._last_nodes), _get_prefect_task(call)
         node.future_or_state = prefect_task(call.label, node, wait_for=node.edges, return_state=True)

@@ -1,7 +1,5 @@
 """The open incidents of all clusters, in Prefect's variables, and the events by which automations report them."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterator

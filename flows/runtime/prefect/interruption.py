@@ -1,7 +1,5 @@
 """Runs that are cancelled or have crashed: their log and their final state say what they have left behind."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Any
 

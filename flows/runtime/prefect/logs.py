@@ -1,7 +1,5 @@
 """The log of a run in Prefect's UI: our progress and the result, without what Prefect's engine would repeat."""
 
-from __future__ import annotations
-
 import logging
 
 from prefect.exceptions import MissingContextError

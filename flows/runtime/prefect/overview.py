@@ -4,8 +4,6 @@ Each line has two parts, members and backups. Each is a separate artifact, so th
 the same time can't overwrite what the other has observed.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
@@ -156,7 +154,7 @@ def _parse_part(artifact: ArtifactCollection) -> LinePart | None:
     try:
         (row,) = from_json(str(artifact.data))
         return LinePart.model_validate(row)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return None
 
 

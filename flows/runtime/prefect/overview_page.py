@@ -3,8 +3,6 @@
 Links are relative, so that they stay in the same UI, also behind a proxy.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime, timedelta

@@ -4,8 +4,6 @@ Its end is stored in a Prefect variable, so that nobody has to switch schedules 
 nothing about it: runs still start, and are then skipped.
 """
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -51,7 +49,7 @@ def _parse_end(value: object) -> datetime | None:
     try:
         end = datetime.fromisoformat(str(value))
         return end if end > datetime.now(UTC) else None
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return None
 
 

@@ -4,8 +4,6 @@ A schedule starts a run each hour, and each run that ends without another having
 automation. Nobody has to find out whether an earlier run is alive: the newest one takes over. See design.md#recorders.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

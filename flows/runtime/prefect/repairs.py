@@ -1,7 +1,5 @@
 """The runs of replace-member in Prefect: reading the earlier ones, starting one, and ending one that waits in vain."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Any
 

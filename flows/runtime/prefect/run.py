@@ -1,7 +1,5 @@
 """A run of a flow in Prefect: its tasks are Prefect tasks, and its reports are log lines, artifacts and events."""
 
-from __future__ import annotations
-
 import contextvars
 import logging
 import threading
@@ -9,7 +7,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 from uuid import UUID, uuid4
 
 import httpx
@@ -53,8 +51,6 @@ from tasks.base.output.progress import (
 from tasks.base.output.snapshot_list import SnapshotList
 from tasks.base.output.units import plural
 from tasks.base.run import Pending, Run, TaskCall, current_run
-
-T = TypeVar("T")
 
 #: Label of a run with the name of the user who has started it; docs/units/nginx-prefect.conf sets it.
 VERIFIED_USER_LABEL = "etcd-flows.user"
@@ -111,11 +107,11 @@ class PrefectRun(Run, OverviewWriter):
             for task_run in client.read_task_runs(flow_run_filter=this_run, sort=TaskRunSort.END_TIME_DESC, limit=1):
                 self._graph.continue_after(task_run.id)
 
-    def submit_node(self, call: TaskCall[T]) -> Pending[T]:
+    def submit_node[T](self, call: TaskCall[T]) -> Pending[T]:
         """Submit a Prefect task."""
         return self._graph.submit(call)
 
-    def run_node(self, call: TaskCall[T]) -> T:
+    def run_node[T](self, call: TaskCall[T]) -> T:
         """Execute a Prefect task in this thread."""
         return self._graph.run(call)
 

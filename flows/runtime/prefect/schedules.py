@@ -1,7 +1,5 @@
 """Whether a run that a schedule has started should still do its work, and whether a run has started in time."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Any
 

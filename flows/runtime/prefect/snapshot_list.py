@@ -1,7 +1,5 @@
 """The snapshots of a cluster in Prefect's UI: their page, and the choices in the forms of its deployments."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import islice
 from typing import Any

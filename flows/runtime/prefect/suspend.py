@@ -8,8 +8,6 @@ and its state does not say what the run waits for. Prefect's open-source server 
 typed, unless the documented proxy replaces them.
 """
 
-from __future__ import annotations
-
 import uuid
 from datetime import UTC, datetime, timedelta
 from typing import Any, NoReturn

@@ -1,7 +1,5 @@
 """Checks that concern several keys of a cluster file: settings that conflict, and known risks."""
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import re

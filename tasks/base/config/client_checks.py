@@ -1,7 +1,5 @@
 """Checks of the section ``clients`` of a cluster file."""
 
-from __future__ import annotations
-
 from tasks.base.config.clients import API_SERVER_CLIENT, PROMETHEUS_COMMON_NAME, ClientSettings
 from tasks.base.config.etcd import METRICS_CN_SUFFIX, admin_common_names, build_common_name
 from tasks.base.config.host_checks import ConfigCheckContext

@@ -1,7 +1,5 @@
 """The cluster file's section for the applications that use the cluster."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from pydantic import AfterValidator

@@ -4,8 +4,6 @@
 references (:class:`~tasks.base.config.secrets.SecretRef`), never as values.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Container, Iterator, Mapping
 from dataclasses import dataclass, field, is_dataclass, replace

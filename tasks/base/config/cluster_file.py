@@ -3,13 +3,11 @@
 Defaults that depend on other keys are resolved here.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from pydantic import model_validator
 
@@ -44,8 +42,6 @@ from tasks.base.config.values import (
     config_section,
     list_endpoint_urls,
 )
-
-_Settings = TypeVar("_Settings", bound=ConfigSection)
 
 _MAX_ENDPOINTS = 50
 _VERBATIM_SECTIONS = ("labels", "extra", "tags", "sha256")
@@ -198,7 +194,7 @@ class ClusterResolver:
         monitoring = self.file.monitoring
         return (*self.file.receivers, *(monitoring.receivers if monitoring else ()))
 
-    def _expand_schedules(self, settings: _Settings, **purposes: str) -> _Settings:
+    def _expand_schedules[Settings: ConfigSection](self, settings: Settings, **purposes: str) -> Settings:
         """Replace ``H`` in the named cron settings; each keyword gives the purpose that its value is derived from."""
         schedules = {
             key: expand_hashed_cron(getattr(settings, key), self.file.name, purpose)

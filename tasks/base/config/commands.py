@@ -1,7 +1,5 @@
 """The commands for a cluster: whether its file permits one, and how messages name those that need more than a name."""
 
-from __future__ import annotations
-
 from tasks.base.config.cluster import Cluster, ClusterCapability
 from tasks.base.messages import NO_CLUSTER, Command, Message
 from tasks.errors import InputError

@@ -4,8 +4,6 @@ Only :func:`use_cluster` sets it, for one block. Threads see it if they run in t
 the helpers in :mod:`tasks.machines.parallel` do.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

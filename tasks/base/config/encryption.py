@@ -1,7 +1,5 @@
 """The cluster file's ``snapshots.encryption``: the keys, ``none``, or no choice yet."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, BeforeValidator

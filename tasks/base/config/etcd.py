@@ -1,7 +1,5 @@
 """The cluster file's sections for etcd's settings and for certificates."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Checks of the hosts in a cluster file: members that conflict, or that can't be logged in to or reached."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The cluster file's sections for hosts and how to log in to them."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from tasks.base.config.secrets import Secret, SecretRef, resolve_secret

@@ -1,7 +1,5 @@
 """Loads a cluster file by path or name: a valid ``Cluster``, or all problems together."""
 
-from __future__ import annotations
-
 import difflib
 import os
 import re

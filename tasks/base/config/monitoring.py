@@ -1,7 +1,5 @@
 """The cluster file's section for monitoring: what members export, what scrapes it, and who is notified."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Any, Literal
 

@@ -4,8 +4,6 @@ A cluster file decides which secrets are sent where, and Prefect's settings deci
 Git has the same rule for repositories (``safe.directory``).
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import sys

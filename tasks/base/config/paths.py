@@ -1,7 +1,5 @@
 """Tells paths on this machine from places elsewhere, which the operating system would take for relative paths."""
 
-from __future__ import annotations
-
 import re
 
 from tasks.base.config.problems import InvalidConfigValue

@@ -1,7 +1,5 @@
 """Problems in a cluster file: where, which key, what is wrong, and how to fix it."""
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_right
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The supported versions of etcd, and the sources of releases."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass

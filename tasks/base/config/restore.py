@@ -1,7 +1,5 @@
 """The cluster file's sections for hooks around a restore, and for restore drills."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from pydantic import AfterValidator

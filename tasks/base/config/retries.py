@@ -1,7 +1,5 @@
 """The cluster file's section for retries, and the rule that follows from it."""
 
-from __future__ import annotations
-
 import time
 from typing import Annotated
 

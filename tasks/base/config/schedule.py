@@ -1,7 +1,5 @@
 """Schedules: cron with Jenkins's ``H``, so that the runs of many clusters don't start in the same minute."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime
 from hashlib import sha256

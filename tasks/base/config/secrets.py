@@ -1,7 +1,5 @@
 """References to secrets, and their values, which are read as late as possible."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

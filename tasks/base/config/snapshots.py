@@ -1,7 +1,5 @@
 """The cluster file's section for snapshots: when, where to, how protected, how long kept."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """A host's public key, as the cluster file and ``known_hosts`` have it (RFC 4253, 6.6)."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import shlex

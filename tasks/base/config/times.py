@@ -4,8 +4,6 @@ All output is in UTC, but people read their own clock, too. So a time without a 
 possible meaning: this machine's zone is UTC, or the local time would be on the wrong side of the present.
 """
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime
 
@@ -104,7 +102,7 @@ def _list_meanings(text: str, template: str) -> tuple[datetime, list[datetime]]:
             raise ValueError(text)
         time = datetime.fromisoformat(match[1] + (match[2] or "Z").replace("UTC", "Z")).astimezone(UTC)
         local_times = set() if match[2] else {time.replace(tzinfo=None, fold=fold).astimezone() for fold in (0, 1)}
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         in_utc, with_offset = map(template.format, ("2026-11-24 14:30 UTC", "2026-11-24 15:30+01:00"))
         remedy = f"write '{in_utc}', or '{with_offset}'"
         raise InputError(f"{text[:60]!r} is not a time", remedy=remedy) from None

@@ -1,7 +1,5 @@
 """Durations and sizes, as people type them. A spelling that has two meanings is refused, with both in the hint."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress

@@ -3,8 +3,6 @@
 These are warnings, since an error would stop backups and restores.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Turns pydantic's errors into problems of a cluster file. A hint has in backticks what can be written instead."""
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Iterator
 from functools import cache

@@ -6,8 +6,6 @@ Messages repeat a value only if it consists of characters of addresses and numbe
 end up in a log.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import math
 import os

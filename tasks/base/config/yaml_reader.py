@@ -5,8 +5,6 @@ the text. YAML 1.1 reads ``0022``, ``12:30`` or ``2026-01-01`` in unexpected way
 text here, in quotes or not. A key that expects a number parses its own.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re
@@ -148,7 +146,7 @@ def compose_yaml(text: str, collector: ProblemCollector) -> Node | None:
         )
     except yaml.MarkedYAMLError as error:
         _report_syntax_error(error, text, collector)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         # PyYAML does not catch errors of int() and chr(), e.g. for "\UFFFFFFFF" or %YAML with a number of 5,000 digits.
         offset = loader.index if loader else 0
         collector.add(offset, (), "not valid YAML: a number or character code that does not exist", None)

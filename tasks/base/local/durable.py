@@ -1,7 +1,5 @@
 """Changes of this machine's files that survive a power cut. All functions raise :class:`OSError`."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Locks between the processes of this machine. The kernel releases one when its file is closed, or its process ends."""
 
-from __future__ import annotations
-
 import fcntl
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 The process then has that user's ids as its saved ones. Without :func:`set_invoking_user`, nothing here has an effect.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import shutil

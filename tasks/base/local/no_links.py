@@ -4,8 +4,6 @@ Otherwise, that user could have this process read, empty, create or delete any f
 opened relative to its parent with ``O_NOFOLLOW`` (openat(2)), so a link can't be put there in between.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat
@@ -207,7 +205,7 @@ class NoSymlinkTree:
                             yield prefix + name, status
                         continue
                     subdirectory_fd = os.open(name, _DIRECTORY_FLAGS, dir_fd=directory_fd)
-                except (FileNotFoundError, NotADirectoryError):  # removed since
+                except FileNotFoundError, NotADirectoryError:  # removed since
                     continue
                 except PermissionError as error:
                     if may_skip(prefix + name):

@@ -4,8 +4,6 @@ A file that is too large for memory is written under another name: call :func:`c
 ``rename_durably(..., replace=False)`` after it.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat
@@ -145,7 +143,7 @@ def read_replaceable_file(path: Path, max_bytes: int = _MAX_EXTRA_BYTES) -> byte
     try:
         status = path.stat()
         return path.read_bytes() if stat.S_ISREG(status.st_mode) and status.st_size <= max_bytes else None
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except OSError as error:
         remedy = "run this as its owner, or as root; for root to find the CA, first set pki.state_dir"

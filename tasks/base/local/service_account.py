@@ -1,7 +1,5 @@
 """The account that ``service install`` creates."""
 
-from __future__ import annotations
-
 import os
 import pwd
 

@@ -1,7 +1,5 @@
 """Files in the operator's state directory: private, written atomically, by one process at a time."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import stat

@@ -1,7 +1,5 @@
 """The person who runs a command on this machine."""
 
-from __future__ import annotations
-
 import getpass
 import os
 import socket
@@ -11,7 +9,7 @@ def find_local_user() -> str:
     """Return the name of the user; under sudo, of the one who has called it. The id if there is no name."""
     try:
         return os.environ.get("SUDO_USER") or getpass.getuser()
-    except (KeyError, OSError):  # no such user in the user database, as in some containers
+    except KeyError, OSError:  # no such user in the user database, as in some containers
         return str(os.getuid())
 
 

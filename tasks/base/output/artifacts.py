@@ -1,7 +1,5 @@
 """Publish blocks as artifacts of a run. Without Prefect, nothing is published."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

@@ -4,8 +4,6 @@
 text in a block is wrapped or marked up by its author.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, fields, replace
 from typing import Any, Literal

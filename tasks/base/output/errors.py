@@ -1,7 +1,5 @@
 """Errors as blocks and as JSON, from their fields."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from tasks.base.messages import Message, Wording

@@ -1,7 +1,5 @@
 """Events that flows send to Prefect, for automations, and the faults that open incidents."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Collection, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Findings as blocks: a table of what was found, and a list of what to do."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable
 

@@ -4,8 +4,6 @@ An incident is a check and its subject. It opens when the check fails, and ends 
 that has not got as far changes nothing. See design.md#notifications.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """How a report names a key of etcd, which may be any bytes."""
 
-from __future__ import annotations
-
 import base64
 
 from tasks.base.output.report import ReportPart

@@ -1,7 +1,5 @@
 """Format blocks as Markdown, for Prefect's artifact view, which is half a window wide."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """The steps that an operator has to take, as blocks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from tasks.base.messages import Message

@@ -1,7 +1,5 @@
 """Format blocks as plain text: for pipes and logs, and as the message of a run's state in Prefect."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Iterable
 from itertools import takewhile

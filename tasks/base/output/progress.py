@@ -3,8 +3,6 @@
 Listeners are the terminal of the command line, Prefect's run log in a flow run, and tests that follow a run.
 """
 
-from __future__ import annotations
-
 import contextvars
 import os
 import threading

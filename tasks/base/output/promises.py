@@ -3,8 +3,6 @@
 :mod:`tasks.health.promises` judges them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Literal, get_args

@@ -1,7 +1,5 @@
 """The one type of all results: its fields are ``--json`` and the schema, and it renders itself to blocks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Annotated, Any, TypeVar
 
@@ -11,6 +9,7 @@ from tasks.base.output.blocks import Block
 from tasks.base.output.plain import format_plain
 from tasks.errors import EtcdFlowsError
 
+# For aliases with a Field, which pydantic would ignore in a `type` statement.
 _Value = TypeVar("_Value")
 
 #: Type of a field that only ``render`` needs, as in ``plan: RenderOnly[Plan]``. It may hold any object, is not

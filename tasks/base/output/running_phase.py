@@ -1,7 +1,5 @@
 """A phase as one line of output: while it runs, and when it has ended."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """The list of a cluster's snapshots, as runs publish it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime

@@ -4,8 +4,6 @@ A sentence may contain a command, and a command with a line break can't be paste
 spaces fill each row after its last word, and the terminal itself continues in the next row.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

@@ -1,7 +1,5 @@
 """Format sizes, times and counts for people."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 

@@ -5,8 +5,6 @@ Each client has a role of its own, with its permissions. A user that etcd-flows 
 ours, and a restore keeps that record consistent with the users.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ without a store. They are not signed: a colleague's machine may issue a certific
 and whoever can forge a record can also delete one. So they decide only what is reported, never who gets access.
 """
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections.abc import Collection, Iterable

@@ -1,7 +1,5 @@
 """Reads and changes the users and roles of a running cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ etcd has one TLS configuration for its client port and its metrics port (embed/e
 only its authentication can refuse a certificate on the first that it accepts on the second.
 """
 
-from __future__ import annotations
-
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Command, Message
 from tasks.errors import Refused

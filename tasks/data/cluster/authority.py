@@ -1,7 +1,5 @@
 """The CA and the operator's client certificate, as a run needs them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from datetime import UTC, datetime
 

@@ -1,7 +1,5 @@
 """The clocks of the hosts, compared with that of this machine. Pure."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 

@@ -4,8 +4,6 @@ A data directory is copied to this machine, and its write-ahead log is replayed:
 that is damaged. The result has the entries that the member knew to be committed; the rest of the log is kept apart.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
@@ -219,7 +217,7 @@ class DataDirReader:
         target = self._create_target(host)
         try:
             return listing, copy_files(listing, target, shell)
-        except (HostError, SnapshotError):
+        except HostError, SnapshotError:
             # If etcd does not keep failing, it may be loading its data, or have recovered: leave it running.
             if shell is None or not data_dir_copy.is_etcd_crash_looping(shell):
                 raise

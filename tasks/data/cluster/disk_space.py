@@ -1,7 +1,5 @@
 """The free disk space that a member needs for new data. Pure; the advice and the flows calculate it the same way."""
 
-from __future__ import annotations
-
 #: Bytes for etcd's log, in addition to the data: etcd immediately creates two segments of 64 MB; plus a reserve.
 _LOG_RESERVE_BYTES = 256 << 20
 

@@ -1,7 +1,5 @@
 """Observing all hosts of a cluster in parallel. Nothing is changed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from functools import partial

@@ -5,8 +5,6 @@ module compares that with what the hosts show now. A member serves if a lineariz
 data is damaged only if its files show that, or if etcd has said so (design.md#diagnoses).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from datetime import datetime
 from typing import Literal

@@ -4,8 +4,6 @@ A cluster that is created again from its own snapshot keeps its name, its CA and
 were still running, clients could not tell the two clusters apart.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import Collection, Iterable

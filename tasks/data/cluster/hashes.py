@@ -4,8 +4,6 @@ There are two kinds. A member has the hash of its last compaction in memory, so 
 full hash, it reads all of its data and serves no client meanwhile, so the members are asked one after the other.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Inspecting a cluster: what its hosts and members report. Nothing is changed."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from datetime import UTC, datetime

@@ -5,8 +5,6 @@ it 100 ms, and a thousand such pages slow down all clients (source: treeIndex.Re
 keys are read first, without values and many at a time; then the values, in ranges no larger than one page.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import contextmanager

@@ -1,12 +1,9 @@
 """Holding the lock of a cluster for a block of code. The hosts are observed in the round trip that locks them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from tasks.base.config.cluster import Cluster, Host
 from tasks.base.messages import Message
@@ -22,11 +19,9 @@ from tasks.machines.parallel import ErrorsByHost
 from tasks.machines.ssh.shell import ScriptOutput
 from tasks.machines.timelines.host_timelines import check_record_formats, confirm_records
 
-Facts = TypeVar("Facts")
-
 
 @dataclass(frozen=True)
-class Locked(Generic[Facts]):
+class Locked[Facts]:
     """A lock, and the facts that were observed after it was acquired; for the hosts of a cluster, by name."""
 
     lock: ClusterLock

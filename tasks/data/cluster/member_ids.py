@@ -7,8 +7,6 @@ Our own files show none of that, but the ids in etcd's log do.
 The ids are the same if another tool's members have started again without their data. The member list shows that.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 

@@ -3,8 +3,6 @@
 Nothing is changed. What can't be looked at is None, and is named as such in the advice.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import shlex
 import socket
@@ -192,7 +190,7 @@ def _ask_port(host: Host) -> PortAnswer:
     try:
         with connect_member(host, _READ_TIMEOUT_SECONDS) as connection:
             connection.view()
-    except (QuorumMissing, LoginTimedOut):
+    except QuorumMissing, LoginTimedOut:
         return "no-quorum"
     except EtcdFlowsError:
         return "none"
@@ -314,7 +312,7 @@ def _request_version(source: Host, target: Host) -> Handshake:
         return Handshake(source.name, target.name, "refused", _UNUSABLE_KEY_PAIR)
     except AccessDenied:
         return Handshake(source.name, target.name, "not-forwarded")
-    except (EtcdFlowsError, OSError, httpx.TimeoutException):
+    except EtcdFlowsError, OSError, httpx.TimeoutException:
         return Handshake(source.name, target.name, "unknown")
     except httpx.HTTPError as error:
         return Handshake(source.name, target.name, "refused", defuse_foreign_text(str(error)))

@@ -1,7 +1,5 @@
 """Queries the running members: their status, their view of the cluster, and the member list."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 

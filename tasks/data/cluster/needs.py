@@ -5,8 +5,6 @@ What a flow needs to compute its plan, such as SSH or the snapshot to restore, i
 plan.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """The cluster as its members report it, and whether they have a quorum. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 

@@ -1,7 +1,5 @@
 """No data is deleted on the strength of a snapshot that nobody has opened (design.md#opened-snapshots)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from datetime import UTC, datetime
 

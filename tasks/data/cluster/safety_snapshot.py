@@ -1,7 +1,5 @@
 """The safety snapshot: the members' current data is stored before a flow replaces or removes it."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Collection
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """The observed state of a cluster, as the rules for timelines need it. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime

@@ -5,8 +5,6 @@ has passed its revision and compacted it, only the keys in the next backup show 
 the next one (:mod:`.key_comparison`), and gets a mark with the result. One without a mark is compared by a later run.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from tasks.data.copies.data_copy import DataCopy

@@ -1,7 +1,5 @@
 """Which stored changes have expired, and which snapshots the others need. Pure."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from itertools import groupby, pairwise

@@ -4,8 +4,6 @@ This only counts the writes that a restore loses, for its plan and its report. W
 does not depend on it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 

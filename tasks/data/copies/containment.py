@@ -6,8 +6,6 @@ cluster ids, revisions and times. It is wrong only if the history was split, as 
 and neither a lower revision nor the keys of a later snapshot have shown that (:mod:`.key_comparison`).
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 
 from tasks.data.copies.data_copy import DataCopy

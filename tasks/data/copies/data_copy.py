@@ -1,7 +1,5 @@
 """One copy of a cluster's data, with all that is known about it. Pure."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Reading hashes of copies, so that they can be compared. Data that no member serves gets a temporary one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import cache, partial

@@ -1,7 +1,5 @@
 """The copies on the hosts: running members, and data directories. Nothing is changed."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import Counter

@@ -16,8 +16,6 @@ and that nobody has given up? Each copy is the first of these that applies:
 ``tests/unit/copies/test_inventory.py`` compares the heads with the writes that each copy really has.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@ This reads snapshots on the worker, so it needs their age key, and loads no memb
 is recorded like a differing hash. They never prove that one copy contains another.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace

@@ -8,8 +8,6 @@ A newer safety snapshot is passed over, unless the head has no backup, or no hos
 the operator wanted to get away, and an interrupted command must restore the same data when it is run again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 

@@ -4,8 +4,6 @@ To etcd, a deletion is a write like any other, so the newer backup contains the 
 the last backup with the keys in time. That one is pinned instead; the pin is also the warning, until it is removed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 

@@ -16,8 +16,6 @@ one whose key the cluster file does not list, so such a machine also sets a pin,
 only ``snapshots unpin`` ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime

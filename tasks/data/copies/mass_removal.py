@@ -7,8 +7,6 @@ Only valid snapshots that the rules decide about are counted. Nothing else may m
 damaged or forged snapshots, nor those that are dated in the future, nor those that only wait for the end of a lock.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Collection, Sequence
 from dataclasses import replace

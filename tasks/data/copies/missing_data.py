@@ -1,7 +1,5 @@
 """Whether the serving cluster, or a new backup of it, has all data that counts. What that shows is recorded."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace

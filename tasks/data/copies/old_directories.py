@@ -17,8 +17,6 @@ prune-data-dirs deletes a directory only if it is no head (:func:`find_heads_on_
 verified snapshot contains it (:func:`is_directory_stored`).
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ The cluster is compared with its newest backup, and each backup with the one bef
 makes that backup a head; the findings here say only what was compared.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from tasks.base.findings import Finding

@@ -12,8 +12,6 @@ Otherwise it lists the candidates, each with the reason why it is one. Of copies
 before another snapshot, a member or a directory, unless only the latter has the last changes of users and leases.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace

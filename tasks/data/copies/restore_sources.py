@@ -6,8 +6,6 @@ source is the only stored copy of that data. A restore that was given up counts 
 later restore has finished, or backups show that the previous data has stayed in use for a month.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """Which writes of the other copies the data to restore lacks; the restore concludes from that what is lost."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace

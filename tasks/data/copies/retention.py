@@ -18,8 +18,6 @@ Stored changes expire by their age, but not while the operator has to decide bet
 If the result is most of a store, nothing is deleted until the operator has accepted that: see :mod:`.mass_removal`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from datetime import datetime

@@ -35,8 +35,6 @@ newest is the newest that is not dated in the future; the one with the highest r
   these rules keep.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta

@@ -4,8 +4,6 @@ Left out, and restored only by their ids: invalid snapshots, imported or salvage
 those from a CORRUPT alarm, which may be of the damaged member, unless a difference is recorded for them.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace

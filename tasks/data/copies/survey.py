@@ -4,8 +4,6 @@ Hashes are expensive, since a member serves no client while it computes one. So 
 newest snapshots, which contain the earlier ones, and with those whose writes it seems to lack.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace

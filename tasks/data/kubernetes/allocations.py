@@ -10,8 +10,6 @@ The other values have no such record: controllers take them from the objects. Th
 checked again once their status says that they are accepted (naming_controller.go in k8s.io/apiextensions-apiserver).
 """
 
-from __future__ import annotations
-
 import base64
 import ipaddress
 import json
@@ -166,7 +164,7 @@ def parse_allocations(item: KeyValue) -> Allocations:
     kind, parse = _PARSERS[match[2]]
     try:
         allocations = parse(document, match[1]) if document["kind"] == kind else Allocations()
-    except (ValueError, TypeError, AttributeError, LookupError):
+    except ValueError, TypeError, AttributeError, LookupError:
         allocations = Allocations()  # it only looked like such an object
     return replace(allocations, mod_revision=item.mod_revision)
 

@@ -5,8 +5,6 @@ empty caches, and answers ``Forbidden`` until it is restarted. Each is asked on 
 ``admin.conf`` that are there, so no credentials leave the host.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ They expire together with etcd's, after a year. A healthy etcd and a ready API s
 manager and the scheduler are refused, and then nothing is scheduled.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Mapping
 from dataclasses import dataclass

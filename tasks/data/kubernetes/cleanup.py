@@ -1,7 +1,5 @@
 """Objects that Kubernetes' controllers replace or remove for other reasons than a missing prerequisite. Pure."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Callable
 from datetime import datetime
@@ -58,7 +56,7 @@ def find_cleanup_reason(key: bytes, value: bytes, registry: str, exists: Callabl
         is_token = object_name.namespace == "kube-system" and object_name.name.startswith(_BOOTSTRAP_TOKEN_PREFIX)
         if object_name.resource == "secrets" and is_token and _find_token_expiry(value) < now + _EXPIRY_MARGIN_SECONDS:
             return "the token has expired"
-    except (ValueError, TypeError, OverflowError):
+    except ValueError, TypeError, OverflowError:
         pass  # it has no valid time, which the API server would have refused
     return ""
 

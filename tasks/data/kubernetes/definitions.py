@@ -1,7 +1,5 @@
 """CustomResourceDefinitions: their keys, and which stored objects an API server can read with them. Pure."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from tasks.data.kubernetes.keys import resource_key_prefixes

@@ -7,8 +7,6 @@ k8s.io/apiserver, pkg/storage/value/encrypt and pkg/server/options/encryptioncon
 Keys and decrypted values are secrets: neither is ever a task's parameter or result.
 """
 
-from __future__ import annotations
-
 import shlex
 from base64 import b64decode
 from collections import defaultdict
@@ -125,7 +123,7 @@ def parse_encryption_config(content: bytes, path: str) -> EncryptionConfig:
             raise ValueError("too large")
         entries = yaml.load(content, yaml.BaseLoader)["resources"]  # noqa: S506 - builds no objects
         return EncryptionConfig(path, content, tuple(map(_parse_rule, entries)))
-    except (yaml.YAMLError, ValueError, LookupError, TypeError, AttributeError, RecursionError):
+    except yaml.YAMLError, ValueError, LookupError, TypeError, AttributeError, RecursionError:
         raise ValueError(f"{path} is not a valid EncryptionConfiguration") from None
 
 
@@ -228,7 +226,7 @@ def decrypt_value(key: EncryptionKey, etcd_key: bytes, value: bytes) -> bytes | 
         unpadder = PKCS7(8 * _AES_BLOCK_BYTES).unpadder()
         padded = decryptor.update(data[_AES_BLOCK_BYTES:]) + decryptor.finalize()
         plain = unpadder.update(padded) + unpadder.finalize()
-    except (ValueError, InvalidTag, CryptoError):
+    except ValueError, InvalidTag, CryptoError:
         return None
     # CBC has no checksum: one wrong key in 256 leaves a valid padding.
     return plain if plain.startswith(_OBJECT_PREFIXES) else None

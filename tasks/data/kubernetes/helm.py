@@ -4,8 +4,6 @@ Helm keeps one record for each version of a release, in a Secret or a ConfigMap.
 changes any object, and again when it is done (pkg/action in helm.sh/helm; seen with 3.19 and 4.2).
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ objects without a namespace. Custom resources, CRDs and API services are stored 
 kubernetes/pkg/kubeapiserver).
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
@@ -191,7 +189,7 @@ def parse_kubernetes_metadata(value: bytes) -> KubernetesMetadata:
             metadata = _parse_json_metadata(value) if value[:1] == b"{" else KubernetesMetadata()
         datetime.fromtimestamp(metadata.terminating, UTC)  # refuses what is not a time
         return metadata
-    except (ValueError, TypeError, AttributeError, LookupError, OverflowError, OSError):
+    except ValueError, TypeError, AttributeError, LookupError, OverflowError, OSError:
         return KubernetesMetadata()  # it only looked like an object
 
 

@@ -5,8 +5,6 @@ becomes its only owner (kubernetes.io/docs/reference/using-api/server-side-apply
 ``f:NAME`` is a field, ``k:{"name":"web"}`` the item of a list with these values, and a leaf owns all that is below it.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -26,7 +24,7 @@ _IDENTITY_FIELDS = ("name", "type", "mountPath", "containerPort", "port", "ip", 
 _MAX_PATH_LENGTH, _MAX_MANAGER_LENGTH, _MAX_MANAGERS, _MAX_ITEM_KEY_LENGTH = 300, 128, 32, 1000
 
 #: The value of a field that is not set.
-UNSET: Any = object()
+UNSET = sentinel("UNSET")
 
 
 @dataclass(frozen=True)
@@ -69,8 +67,8 @@ def _compare(old: Any, new: Any, path: str, owners: Sequence[_Owner]) -> Iterato
         return
     if len(path) > _MAX_PATH_LENGTH:
         path = f"...{path[-_MAX_PATH_LENGTH:]}"
-    old_fields, new_fields = ({} if side is UNSET else side for side in (old, new))
-    old_items, new_items = ([] if side is UNSET else side for side in (old, new))
+    old_fields, old_items = ({}, []) if old is UNSET else (old, old)
+    new_fields, new_items = ({}, []) if new is UNSET else (new, new)
     if isinstance(old_fields, dict) and isinstance(new_fields, dict) and (old_fields or new_fields):
         for name in sorted({*old_fields, *new_fields}):
             field_owners = _descend(owners, [f"f:{name}"] * len(owners))

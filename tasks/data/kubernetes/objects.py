@@ -10,8 +10,6 @@ from ``make kubernetes-fields``, has the message of each kind, and for each fiel
 Whoever can write to etcd chooses the input, so its size, depth and number of values are limited.
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -61,7 +59,7 @@ def decode_kubernetes_object(value: bytes, revision: int = 0) -> KubernetesObjec
             document = _ProtobufDecoder().decode_object(value.removeprefix(KUBERNETES_PROTOBUF_MAGIC))
         else:
             document = _decode_json(value) if value.startswith(b"{") else None
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
     if not _is_object(document) or not _is_within_limits(document):
         return None

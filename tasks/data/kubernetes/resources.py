@@ -1,7 +1,5 @@
 """Match the names by which kubectl knows a resource: plural, singular, kind or short name, with or without a group."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple

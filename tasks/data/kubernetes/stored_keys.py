@@ -1,7 +1,5 @@
 """The keys of Kubernetes in recovery bundles, and whether they fit a snapshot. For drills, and after a total loss."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -118,7 +116,7 @@ def _parse_stored_config(files: ControlPlaneFiles) -> EncryptionConfig | None:
     path = files.encryption_config_path
     try:
         return parse_encryption_config(files.files[path], path)
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return None
 
 

@@ -1,7 +1,5 @@
 """The admission webhooks that can keep new nodes from registering: their own pods need a node first."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Iterable

@@ -3,8 +3,6 @@
 etcd records neither. The API server does, in ``metadata.managedFields``, but not for deletions.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Sequence
@@ -60,7 +58,7 @@ def parse_object_time(document: Any, *path: str) -> float | None:
     """The Unix time in a field of a decoded object; None if it has none."""
     try:
         return datetime.fromisoformat(get_field(document, *path)).timestamp()
-    except (ValueError, TypeError, OverflowError):
+    except ValueError, TypeError, OverflowError:
         return None
 
 

@@ -1,7 +1,5 @@
 """How old the newest backup may be, and which dates show a wrong clock. Pure."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from itertools import islice, pairwise
 

@@ -1,7 +1,5 @@
 """The advice if this machine can't see the cluster as it is. Pure; :mod:`.diagnoses` has the conditions."""
 
-from __future__ import annotations
-
 from tasks.base.messages import Message
 from tasks.base.next_steps import NextStep
 from tasks.errors import AccessDenied, TransientHostError

@@ -1,7 +1,5 @@
 """The advice for clocks that are wrong. Pure; :mod:`tasks.health.advice.diagnoses` has the conditions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """What is added to the advice of every row: what clients see, and what its commands need in order to succeed. Pure."""
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import replace
 

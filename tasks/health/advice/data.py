@@ -3,8 +3,6 @@
 :mod:`tasks.health.advice.diagnoses` has the conditions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

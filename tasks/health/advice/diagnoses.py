@@ -10,8 +10,6 @@ Each row has a stable name, its condition, its remedy, and the function that tes
 ``docs/diagnoses.md`` is generated from the table, and ``tests/unit/advice/test_diagnoses.py`` has a state for each row.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 

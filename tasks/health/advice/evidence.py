@@ -3,8 +3,6 @@
 Earlier runs count only through marks in the stores, so the diagnosis is the same on every machine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property

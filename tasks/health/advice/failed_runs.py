@@ -3,8 +3,6 @@
 These records add a step to the advice. No diagnosis depends on them, so another machine gets the same one.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -65,7 +63,7 @@ def record_failure(cluster: Cluster, command: Command) -> Iterator[None]:
     """Wrap the run of one of :data:`REPAIR_FLOWS`: record that it has failed, or forget the earlier failures."""
     try:
         yield
-    except (InputError, LockHeld, NotConfirmed):  # these say nothing about the repair
+    except InputError, LockHeld, NotConfirmed:  # these say nothing about the repair
         raise
     except EtcdFlowsError as error:
         if not current_run().was_interrupted:

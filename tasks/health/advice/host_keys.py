@@ -1,7 +1,5 @@
 """The advice for SSH host keys that are unknown or have changed. Pure."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Collection

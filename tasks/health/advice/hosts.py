@@ -1,12 +1,9 @@
 """The advice for causes on the hosts. Pure; :mod:`tasks.health.advice.diagnoses` has the conditions."""
 
-from __future__ import annotations
-
 import ipaddress
 import shlex
 from collections.abc import Collection, Mapping
 from dataclasses import replace
-from typing import TypeVar
 from urllib.parse import urlsplit
 
 from tasks.base.config.cluster import Host
@@ -40,8 +37,6 @@ from tasks.machines.install.host_steps import DataDirChanged
 from tasks.machines.install.unmanaged import DatabaseLocked, StartedByHand
 from tasks.machines.preflight.network import find_missing_addresses, find_taken_ports
 from tasks.machines.timelines import rules
-
-ErrorT = TypeVar("ErrorT", bound=EtcdFlowsError)
 
 
 def advise_on_etcd_started_by_hand(evidence: Evidence) -> Advice | None:
@@ -84,7 +79,7 @@ def advise_on_blocked_hosts(evidence: Evidence) -> Advice | None:
     return advice
 
 
-def _select_errors(evidence: Evidence, error_class: type[ErrorT]) -> dict[str, ErrorT]:
+def _select_errors[ErrorT: EtcdFlowsError](evidence: Evidence, error_class: type[ErrorT]) -> dict[str, ErrorT]:
     return {name: error for name, error in evidence.state.blocking_errors.items() if isinstance(error, error_class)}
 
 

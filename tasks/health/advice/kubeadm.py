@@ -3,8 +3,6 @@
 :mod:`tasks.health.advice.diagnoses` has the conditions.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable
 from datetime import UTC, datetime

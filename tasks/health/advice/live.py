@@ -1,7 +1,5 @@
 """Gathers the evidence that a diagnosis needs beyond the state of a cluster; only if something is wrong with it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace

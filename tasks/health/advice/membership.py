@@ -1,7 +1,5 @@
 """The advice for members that have to be added, rebuilt or removed. Pure; see :mod:`tasks.health.advice.diagnoses`."""
 
-from __future__ import annotations
-
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.commands import build_member_command
 from tasks.base.messages import Command, Message

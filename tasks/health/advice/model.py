@@ -1,7 +1,5 @@
 """A piece of advice, as data: a diagnosis, a headline, what was observed, and the steps to take."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import get_args
 

@@ -1,7 +1,5 @@
 """The advice for members that can't talk to each other. Pure; :mod:`.diagnoses` has the conditions."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from statistics import mode

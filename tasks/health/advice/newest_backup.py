@@ -1,7 +1,5 @@
 """Reads the backups of a cluster, and describes the newest one for the advice."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime

@@ -3,8 +3,6 @@
 :mod:`tasks.health.advice.diagnoses` has the conditions; :mod:`tasks.health.advice.kubeadm` has the commands of kubeadm.
 """
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import replace
 from typing import Literal

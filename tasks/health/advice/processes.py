@@ -3,8 +3,6 @@
 :mod:`tasks.health.advice.diagnoses` has the conditions. None of this advice is to replace data.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Which command replaces a certificate."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import NamedTuple
 

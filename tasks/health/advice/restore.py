@@ -3,8 +3,6 @@
 :mod:`tasks.health.advice.diagnoses` has the conditions.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from tasks.base.config.cluster import Cluster

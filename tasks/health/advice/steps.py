@@ -1,7 +1,5 @@
 """The steps that several diagnoses have in common. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 
 from tasks.base.config.cluster import Cluster

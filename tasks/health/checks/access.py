@@ -1,7 +1,5 @@
 """Whether this machine can reach what flows need: hosts, members, and etcd's release."""
 
-from __future__ import annotations
-
 from tasks.base.config.cluster import Cluster, Host, MemberEndpoint, find_secret_references
 from tasks.base.config.release import ReleaseSpec
 from tasks.base.findings import Finding

@@ -1,7 +1,5 @@
 """When the certificates expire that were issued to applications."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Whether the newest backup is recent and could be restored, and whether the cluster has all data that counts."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """When certificates expire, and whether those of the members are valid for their hosts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta

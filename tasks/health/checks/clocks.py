@@ -1,7 +1,5 @@
 """Whether the clocks of the hosts and of this machine agree."""
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Iterator
 from statistics import median

@@ -1,7 +1,5 @@
 """Whether all members have the same data."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Whether the disks of the hosts are large and fast enough, and their directories usable. Pure."""
 
-from __future__ import annotations
-
 import math
 import shlex
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The health of hosts: whether they respond, and their services. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from tasks.base.config.cluster import Host

@@ -1,7 +1,5 @@
 """Whether this machine has the keys to sign, encrypt and decrypt backups."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 from tasks.base.config.cluster import Cluster

@@ -1,7 +1,5 @@
 """Whether the control planes next to kubeadm's members work."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 

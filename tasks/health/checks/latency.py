@@ -4,8 +4,6 @@ Sources: etcd's tuning guide (heartbeat about the average round trip, election t
 guide (99% of the writes to the log on disk within 10 ms), and etcd-io/etcd#22264 (a slow watcher blocks writes).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 
 from tasks.base.config.cluster import Cluster

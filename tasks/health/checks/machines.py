@@ -1,7 +1,5 @@
 """Whether a machine can run a member: its hardware, its system, and our rights there. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from tasks.base.config.cluster import Cluster, Host

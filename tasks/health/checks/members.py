@@ -4,8 +4,6 @@ What is wrong does not depend on who manages the cluster; only the remedies do, 
 :mod:`tasks.health.member_remedies`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from statistics import mode
 

@@ -1,7 +1,5 @@
 """Whether the members have their addresses and ports, and accept new connections from clients and from each other."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Whether the stores would accept the next backup. That the newest one is recent does not show it."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -68,7 +66,7 @@ def _refused_backup_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> I
     try:
         path = _refusal_path(cluster)
         refused_at, reason = path.stat().st_mtime, path.read_text(errors="replace")
-    except (OSError, PkiError):  # none was refused, or this machine has no state directory
+    except OSError, PkiError:  # none was refused, or this machine has no state directory
         return
     backup_times = [catalog.newest_backup.manifest.started for catalog in catalogs if catalog.newest_backup]
     if backup_times and max(backup_times) < refused_at:

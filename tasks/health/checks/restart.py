@@ -4,8 +4,6 @@ A process keeps what it has loaded, so a fault on its disk shows only at its nex
 hosts at once, or in the middle of a restore. An error says that this start would fail; a warning, that nobody knows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Whether a machine that has only the backups could restore the cluster: that needs the CA (design.md#needs)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 

@@ -1,7 +1,5 @@
 """What the stores show about whether their backups can be restored."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from datetime import MINYEAR, UTC, datetime
 

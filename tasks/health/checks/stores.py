@@ -1,7 +1,5 @@
 """Whether this machine can use each store, and what it finds there."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Keys of etcd's v2 API, which etcd 3.5 serves with ``--enable-v2``. They are in its log and in no snapshot."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Iterator
 
@@ -41,7 +39,7 @@ def _v2_key_findings(members: list[Host | MemberEndpoint]) -> Iterator[Finding]:
         try:
             with open_client_port(member) as client:
                 response = read_response(client, "GET", _PATH)
-        except (httpx.RemoteProtocolError, httpx.ReadError):  # the port serves only gRPC
+        except httpx.RemoteProtocolError, httpx.ReadError:  # the port serves only gRPC
             continue
         except (httpx.HTTPError, ssl.SSLError) as error:
             yield Finding.skipped(f"not checked for keys of the v2 API: {error}", host=member.name)

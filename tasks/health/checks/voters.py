@@ -1,7 +1,5 @@
 """Whether raft has the members of the member list. With etcd 3.6, it can keep a removed one (design.md#voters)."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 from typing import NamedTuple

@@ -4,8 +4,6 @@ etcd3's own methods are not used: they look up the leader with a second call, an
 without details. Each call here is one request with one deadline, after a login if etcd requires one.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -248,7 +246,7 @@ class EtcdClient(MemberConnection):
     def _try_to_read_auth_status(self) -> AuthStatus:
         try:
             return self.read_auth_status()
-        except (TransientHostError, LoginFailed):
+        except TransientHostError, LoginFailed:
             raise
         except HostError:
             return _UNKNOWN_AUTH

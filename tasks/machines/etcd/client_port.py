@@ -1,7 +1,5 @@
 """HTTP requests to a member's client port, which also serves its metrics and ``/debug/vars``."""
 
-from __future__ import annotations
-
 import ssl
 import time
 from contextlib import AbstractContextManager

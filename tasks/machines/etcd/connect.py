@@ -12,8 +12,6 @@ A large snapshot is also taken with etcdctl if the link is slow, since only the 
 gRPC is imported only when it is used, since that takes long.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress

@@ -5,8 +5,6 @@
 :mod:`tasks.machines.etcd.connect` chooses between them.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

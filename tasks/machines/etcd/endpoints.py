@@ -3,8 +3,6 @@
 Nothing is known about their hosts, and no remedy here is a command that needs them.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Converts etcd's refusals to our errors. Their texts are the same over gRPC and from etcdctl."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterable

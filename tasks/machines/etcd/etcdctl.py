@@ -5,8 +5,6 @@ record directory. The worker reads it over SSH in ranges, so that an interrupted
 keeps its read transaction open only while etcdctl saves.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 import shlex
@@ -250,7 +248,7 @@ def find_own_member_facts(shell: Shell) -> HostFacts | None:
         return None
     try:
         return read_member_facts(shell)
-    except (AccessDenied, CommandFailed, Refused):  # about something else on the host; the member may still respond
+    except AccessDenied, CommandFailed, Refused:  # about something else on the host; the member may still respond
         return None
 
 

@@ -1,9 +1,7 @@
 """Requests for keys that any member can answer: if one does not respond, the next one is asked."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from tasks.base.polling import poll_for
 from tasks.errors import TransientHostError
@@ -12,7 +10,6 @@ if TYPE_CHECKING:
     from tasks.machines.etcd.client import EtcdClient
     from tasks.machines.etcd.rpc import KeyPage
 
-T = TypeVar("T")
 
 #: Seconds for which a request is retried, on one member after the other: an election takes a few seconds.
 REQUEST_RETRY_SECONDS = 30.0
@@ -32,7 +29,7 @@ class MemberClients:
         self.cluster_id = cluster_id
         self._retry_seconds = retry_seconds
 
-    def call_with_failover(self, request: Callable[[EtcdClient], T]) -> T:
+    def call_with_failover[T](self, request: Callable[[EtcdClient], T]) -> T:
         """Send a request to one member; if it does not respond, to the next one.
 
         The request may therefore run twice, or succeed without a response: it has to be safe to repeat.

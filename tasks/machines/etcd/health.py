@@ -1,7 +1,5 @@
 """What the health of members is judged from: their metrics, their member list without a quorum, and thresholds."""
 
-from __future__ import annotations
-
 import math
 import os
 import ssl

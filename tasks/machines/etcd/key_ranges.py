@@ -1,7 +1,5 @@
 """Ranges of keys, as etcd's API takes them."""
 
-from __future__ import annotations
-
 
 def prefix_range_end(prefix: bytes) -> bytes:
     """The first key after all those that start with ``prefix`` (etcd's clientv3.GetPrefixRangeEnd)."""

@@ -1,7 +1,5 @@
 """What members report: their status, the member list, alarms and hashes; and which host each member belongs to."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Callable, Iterable, Mapping

@@ -1,7 +1,5 @@
 """The short explanation for members that do not respond because no host has etcd, as before the bootstrap."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from tasks.base.config.cluster import Cluster, Host

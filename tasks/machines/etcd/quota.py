@@ -3,8 +3,6 @@
 At its quota, etcd raises a NOSPACE alarm and refuses all writes until the alarm is cleared.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 

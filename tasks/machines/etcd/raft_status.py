@@ -1,7 +1,5 @@
 """The members that the leader's raft replicates to. No request of etcd's API has them, only ``/debug/vars``."""
 
-from __future__ import annotations
-
 import ssl
 from dataclasses import dataclass
 

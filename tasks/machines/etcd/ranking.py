@@ -9,8 +9,6 @@ Members may run as separate clusters: lost ones have come back after a restore, 
 cluster that most members serve is read. Whether its data is the newest is for the inventory to say, afterwards.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass

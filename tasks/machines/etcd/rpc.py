@@ -6,8 +6,6 @@ modules. Fields that etcd has added since are added to the descriptors (api/etcd
 without warnings under ``python -W error`` with protobuf 5.29.6, 6.33.6 and 7.36.2 (grpcio 1.85).
 """
 
-from __future__ import annotations
-
 import ast
 import importlib.util
 import re

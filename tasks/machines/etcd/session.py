@@ -5,10 +5,8 @@ request. That one rule covers the first request, a token that has expired or tha
 changed roles, and authentication that is enabled or disabled during a run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 
@@ -17,8 +15,6 @@ from tasks.base.messages import Command, Message
 from tasks.errors import AccessDenied
 from tasks.machines.etcd.errors import LoginTimedOut
 from tasks.machines.etcd.rpc import import_etcd3, translate_grpc_errors
-
-T = TypeVar("T")
 
 _rpc = import_etcd3().etcdrpc
 
@@ -42,7 +38,7 @@ class LoginSession:
         self._endpoint, self._host, self._timeout = endpoint, host, timeout
         self.metadata: tuple[tuple[str, str], ...] = ()
 
-    def send(self, request: Callable[[], T]) -> T:
+    def send[T](self, request: Callable[[], T]) -> T:
         """Send a request. If etcd denies access, the request had no effect: log in, and send it once more."""
         try:
             return request()

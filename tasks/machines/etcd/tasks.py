@@ -1,7 +1,5 @@
 """Tasks that query a member. They are retried after transient errors."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from datetime import datetime
@@ -104,7 +102,7 @@ def get_member_hash(member: MemberAddress, revision: int, seconds: float) -> Has
             if not revision and member_hash.hash == _HASH_OF_NO_KEYS:
                 return connection.hash_kv(member_hash.revision, seconds)
             return member_hash
-        except (HistoryCompacted, FutureRevision):
+        except HistoryCompacted, FutureRevision:
             return None
 
 

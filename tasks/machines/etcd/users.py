@@ -1,7 +1,5 @@
 """etcd's users and roles as plain data, and the requests that lead from one set of them to another."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple

@@ -4,8 +4,6 @@
 gets only some revisions, so it has to ask the member how far it is.
 """
 
-from __future__ import annotations
-
 import contextvars
 import queue
 import threading

@@ -3,8 +3,6 @@
 :mod:`tasks.operations.adoption.previous_setup` writes it. All flows read it, since an unfinished adoption blocks them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Annotated, Literal

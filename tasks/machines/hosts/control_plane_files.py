@@ -5,8 +5,6 @@ EncryptionConfiguration, no Secret can be read. The manifests are included since
 kubeadm's configuration does not describe them.
 """
 
-from __future__ import annotations
-
 import json
 import posixpath
 import re

@@ -6,8 +6,6 @@ unchanged, and joins lines; single quotes keep everything but a single quote; in
 a double quote, a backslash, a backtick and a dollar sign; nothing is expanded.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

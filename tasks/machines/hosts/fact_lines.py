@@ -1,7 +1,5 @@
 """The output of scripts that collect facts, such as ``observe.sh``."""
 
-from __future__ import annotations
-
 import base64
 import math
 

@@ -3,8 +3,6 @@
 ``None`` always means *unknown*, never *absent*.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import shlex

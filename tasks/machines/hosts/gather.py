@@ -4,8 +4,6 @@ What can't be read is unknown, never absent: if the directory of a path is not a
 host would look empty otherwise.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import shlex

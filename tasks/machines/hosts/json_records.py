@@ -1,12 +1,10 @@
 """Dataclasses stored as JSON, on hosts and in stores: written by one run, read by the next."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from dataclasses import asdict
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from pydantic import TypeAdapter, ValidationError
 from pydantic_core import from_json
@@ -15,8 +13,6 @@ from tasks.base.untrusted_input import describe_invalid_value, unreadable_record
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
-
-T = TypeVar("T", bound="DataclassInstance")
 
 
 def parse_json_object(content: str | bytes | None) -> dict[str, Any]:
@@ -27,7 +23,7 @@ def parse_json_object(content: str | bytes | None) -> dict[str, Any]:
     return {}
 
 
-class JsonRecordFormat(Generic[T]):
+class JsonRecordFormat[T: DataclassInstance]:
     """How a dataclass is written to a file and read from it.
 
     Args:

@@ -14,8 +14,6 @@ it has reached no host for :data:`LOCK_LEASE_SECONDS` seconds, also because its 
 checked and stored may be hours old.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json
@@ -109,7 +107,7 @@ def new_lock_owner(run: str, flow: str, cluster_name: str, url: str = "") -> Loc
 def _parse_lock_owner(text: str) -> LockOwner:
     try:
         return build_validated(LockOwner, **from_json(text))
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         return UNKNOWN_LOCK_OWNER
 
 

@@ -4,8 +4,6 @@ Each file of the log starts with a checksum record and a metadata record, from w
 (source: ``wal.Create`` and ``WAL.cut``). So they are known without starting it, whoever has put the data there.
 """
 
-from __future__ import annotations
-
 import re
 
 from tasks.machines.hosts.facts import EtcdIds

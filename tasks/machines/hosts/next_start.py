@@ -1,7 +1,5 @@
 """What a running member would find if it were started again: its unit, its settings, and the files that these name."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """The files of a new control-plane node: those of a lost one, with the new name and address. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """The programs that etcd-flows calls on a host, and the packages that have them. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 _PROGRAMS_BY_PACKAGE = {

@@ -4,8 +4,6 @@ systemd's own messages ("Failed to execute ...: Permission denied") are in the u
 program. A program that was never executed has logged nothing; for a masked unit there are no messages at all.
 """
 
-from __future__ import annotations
-
 import re
 
 from pydantic_core import from_json

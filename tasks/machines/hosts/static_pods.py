@@ -4,8 +4,6 @@ The kubelet reads every file in its directory whose name does not start with a d
 (kubernetes.io, "Create static Pods"). Of several with the same pod name it runs one.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Iterable, Mapping, Sequence
@@ -91,7 +89,7 @@ def parse_static_pod(path: str, content: bytes, *, stopped: bool = False) -> Sta
             mounts=_parse_mounts(container.get("volumeMounts") or (), manifest["spec"].get("volumes") or ()),
             version=_parse_image_version(container.get("image", "")),
         )
-    except (yaml.YAMLError, ValueError, LookupError, TypeError, AttributeError, RecursionError):
+    except yaml.YAMLError, ValueError, LookupError, TypeError, AttributeError, RecursionError:
         return None
 
 

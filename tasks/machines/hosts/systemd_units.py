@@ -1,7 +1,5 @@
 """Names, commands and settings of systemd units: those of etcd, of monitoring, and of other programs."""
 
-from __future__ import annotations
-
 import re
 import shlex
 

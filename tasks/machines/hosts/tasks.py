@@ -1,7 +1,5 @@
 """Tasks on hosts. They are retried after transient errors, such as a broken connection."""
 
-from __future__ import annotations
-
 from tasks.base.config.cluster import Host
 from tasks.base.run import task
 from tasks.machines.hosts.facts import HostFacts

@@ -3,8 +3,6 @@
 The cluster file allows no control characters, so a text can't end its line.
 """
 
-from __future__ import annotations
-
 
 def escape_specifiers(text: str) -> str:
     """Return a text for a setting that takes the rest of its line, such as ``Description``."""

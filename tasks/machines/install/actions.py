@@ -1,7 +1,5 @@
 """The actions that configure, start and check etcd on one host. Each can be interrupted and applied again."""
 
-from __future__ import annotations
-
 import math
 import shlex
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Installs a release on a host: planned from facts only, applied in one round trip."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Mapping

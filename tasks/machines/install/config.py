@@ -5,8 +5,6 @@ follow at the end. GOMAXPROCS, which etcdadm sets to the number of CPUs, is omit
 number would prevent newer Go versions from following the CPU limit of a cgroup.
 """
 
-from __future__ import annotations
-
 import ipaddress
 
 from tasks.base.config.cluster import Cluster, Host, bracket_ipv6

@@ -4,8 +4,6 @@ The state file is replaced as a whole, and only if it is still the one that the 
 interrupted run that arrives late changes nothing.
 """
 
-from __future__ import annotations
-
 import hashlib
 import shlex
 from collections.abc import Sequence

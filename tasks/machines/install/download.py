@@ -1,7 +1,5 @@
 """Downloading the releases of etcd that a plan installs, and the one whose programs run on the worker."""
 
-from __future__ import annotations
-
 from tasks.base.config.cluster import Cluster
 from tasks.base.run import task
 from tasks.machines.install.binaries import InstallRelease

@@ -1,7 +1,5 @@
 """Renders the ``etcdctl`` wrapper for root, and ``etcdctl.env``."""
 
-from __future__ import annotations
-
 import shlex
 
 from tasks.base.config.cluster import Cluster, Host, bracket_ipv6

@@ -4,8 +4,6 @@ The steps of a host, in order: ``account`` (system user), then release and certi
 (env file, unit, wrapper, data directory), ``start`` or ``restart``, ``gate``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

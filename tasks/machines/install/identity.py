@@ -1,7 +1,5 @@
 """Which cluster and which member a host belongs to, from the records in its data. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from statistics import mode

@@ -1,7 +1,5 @@
 """The liveness check of a member before there is a quorum: it has to run, and to serve its peers."""
 
-from __future__ import annotations
-
 import ipaddress
 from dataclasses import dataclass
 

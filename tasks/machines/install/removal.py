@@ -4,8 +4,6 @@ Only what etcd-flows installed is removed: files with its header, programs liste
 names. Data directories are kept by default; each has a record of its cluster and member.
 """
 
-from __future__ import annotations
-
 import posixpath
 import shlex
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ of a setting with one of its earlier values, or without a value: ``etcd.extra`` 
 settings have never changed has no record.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Refusing hosts whose kubelet would run something else than the cluster file says. Pure."""
 
-from __future__ import annotations
-
 import posixpath
 import shlex
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Such an etcd is never changed. It is either managed in its own setup (``etcd.exi
 own (:mod:`tasks.operations.adoption.progress`).
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """The files with an application's client certificate, and which existing ones a renewal may replace."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
@@ -88,7 +86,7 @@ def _is_application_certificate(name: str, cluster_cas: Sequence[x509.Certificat
 def _is_key_of_any(certificate_pems: Sequence[bytes], pem: bytes) -> bool:
     try:
         public_key = load_pem_private_key(pem, None).public_key()
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         return False
     certificates = (parse_pem_certificates(certificate_pem)[0] for certificate_pem in certificate_pems)
     return pem.count(b"-----BEGIN") == 1 and any(public_key == certificate.public_key() for certificate in certificates)

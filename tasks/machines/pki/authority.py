@@ -8,8 +8,6 @@ between, the staged certificate shows that the key is ours, and the next run com
 certificate was imported and is not changed.
 """
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
@@ -333,7 +331,7 @@ def _load_private_key(pem: bytes, path: Path, settings: PkiSettings) -> PrivateK
             command = f"openssl pkcs8 -topk8 -v2 aes-256-cbc -in {shlex.quote(str(path))} -out NEW"
             remedy = f"encrypt it: {command}, then put NEW in its place"
         raise unusable_pki_file_error(f"{path} {what}", remedy) from error
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         if passphrase is not None and b"ENCRYPTED" in pem:
             what, remedy = "can't be decrypted: wrong passphrase", f"check {settings.passphrase}"
         else:

@@ -1,7 +1,5 @@
 """Keys and certificates: how to create and read them, and which ones a host needs. Pure except for random numbers."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import ipaddress
@@ -107,7 +105,7 @@ def certificate_sans(certificate: x509.Certificate) -> tuple[str, ...]:
     """The names and addresses in a certificate, in its order; empty for client certificates."""
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (x509.ExtensionNotFound, ValueError):
+    except x509.ExtensionNotFound, ValueError:
         return ()
     return tuple(canonical_san(str(name.value)) for name in names if isinstance(name, x509.DNSName | x509.IPAddress))
 
@@ -130,7 +128,7 @@ def is_issued_by(certificate: x509.Certificate, authorities: Iterable[x509.Certi
     for authority in authorities:
         try:
             _verify_issuer(certificate, authority)
-        except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+        except ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm:
             continue
         return True
     return False
@@ -157,7 +155,7 @@ def has_public_key(certificate: x509.Certificate, public_key_pem: bytes) -> bool
     """Whether the certificate is for this key. One that can't be read is not known to be another."""
     try:
         return load_pem_public_key(public_key_pem) == certificate.public_key()
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         return True
 
 

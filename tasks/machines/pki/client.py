@@ -1,7 +1,5 @@
 """Client certificates in the state directory: the operator's own, and Prometheus's."""
 
-from __future__ import annotations
-
 import ssl
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
@@ -125,7 +123,7 @@ def needs_new_client_cert(
         return True
     try:
         key_matches = load_pem_private_key(key, None).public_key() == certificate.public_key()
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         key_matches = False
     return (
         not key_matches
@@ -191,6 +189,6 @@ def read_client_cert_expiry(files: ClientCertificate | None) -> datetime | None:
         return None
     try:
         chain = parse_pem_certificates(files.cert.read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return min(certificate.not_valid_after_utc for certificate in chain)

@@ -3,8 +3,6 @@
 It is the one that etcdctl uses on the hosts. Its key stays in the memory of this process.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from datetime import UTC, datetime

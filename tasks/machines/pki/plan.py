@@ -1,7 +1,5 @@
 """Plans the changes to the certificates on the hosts; :mod:`.writing` has the step that makes them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """Decides which certificates and keys are removed from a host together with its member."""
 
-from __future__ import annotations
-
 from cryptography import x509
 
 from tasks.base.config.cluster import Cluster, Host

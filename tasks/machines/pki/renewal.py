@@ -10,8 +10,6 @@ and then removes the marker. For each name in the marker, key and certificate ma
 has the recorded checksum.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Mapping, Sequence

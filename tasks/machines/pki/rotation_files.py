@@ -9,8 +9,6 @@ last stage restart the members. The state directory records the progress: ``ca-n
 ``ca-former.*`` is the previous CA from then on. Nothing is deleted.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace

@@ -5,8 +5,6 @@ copy with a prefix before that number. The prefix is removed wherever the exact 
 signatures.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

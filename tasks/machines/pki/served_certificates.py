@@ -1,7 +1,5 @@
 """The step that verifies that a running member serves the certificates that are on its host."""
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import dataclass
 

@@ -6,8 +6,6 @@ shows which side has changed since. Both sides also record when their keys were 
 restored from a backup, its keys may be the older ones.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import time

@@ -4,8 +4,6 @@ gRPC reports a file that it can't use as a failed connection, and aborts the pro
 terminal for a passphrase.
 """
 
-from __future__ import annotations
-
 import codecs
 import re
 import shlex
@@ -57,7 +55,7 @@ def check_tls_files(
     except TypeError:
         remedy = f"use a copy without one: (umask 077; openssl pkey -in {quoted_key} -out {quoted_key}.plain)"
         raise PkiError(f"the key {key} has a passphrase", host=host, remedy=remedy) from None
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         message = f"the key {key} is damaged, or no key for TLS"
         raise PkiError(message, host=host, remedy="copy the certificate's key there again") from None
     if private_key.public_key() != public_key:
@@ -73,7 +71,7 @@ def _read_public_key(path: Path, host: str | None) -> object:
     block = _CERTIFICATE_BLOCK.search(_read_pem_file(path, _CERTIFICATE, host))
     try:
         return parse_pem_certificates(block[0] if block else b"")[0].public_key()
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         raise PkiError(f"the certificate {path} is damaged", host=host, remedy="copy the file there again") from None
 
 

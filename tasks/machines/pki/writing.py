@@ -1,7 +1,5 @@
 """The step that issues certificates and writes them to a host; :mod:`.plan` decides which."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from dataclasses import asdict, dataclass

@@ -1,7 +1,5 @@
 """A plan as a Mermaid flowchart, for its artifact and for the docs. Its nodes are the task runs in Prefect's graph."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The executor: applies a plan stage by stage, phase by phase. Every flow that has a plan uses it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 

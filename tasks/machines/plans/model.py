@@ -8,8 +8,6 @@ A plan is computed by pure functions from the cluster file and the observed fact
 * A *stage* is a sequence of phases, and what to do if one of them fails.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from abc import ABC, abstractmethod

@@ -3,8 +3,6 @@
 Phases with one task for each store are in :mod:`tasks.data.snapshots.stores.phase`.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager

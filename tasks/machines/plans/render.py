@@ -1,7 +1,5 @@
 """Showing plans. There is one rendering, to blocks; the terminal's text and the artifact are formatted from it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Test the connections from each host to all other members, and measure the round trips."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass

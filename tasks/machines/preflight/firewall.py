@@ -4,8 +4,6 @@ A connection test can't replace this: it says nothing about clients, Prometheus 
 rejects connections looks like a port on which nothing listens yet. No firewall is ever changed.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence

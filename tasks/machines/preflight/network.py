@@ -1,7 +1,5 @@
 """Checks of addresses, ports, names and the connections between members. Pure."""
 
-from __future__ import annotations
-
 import ipaddress
 import math
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Read what a preflight needs in addition to the facts: one script, one round trip, no files left on the host."""
 
-from __future__ import annotations
-
 import ipaddress
 import shlex
 from collections.abc import Iterable, Mapping

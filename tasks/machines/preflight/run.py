@@ -1,7 +1,5 @@
 """The probes of all hosts, and their attempts to connect to each other. Nothing is changed."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 

@@ -3,8 +3,6 @@
 Nothing is installed, and no script of a package runs. apt verifies the packages with Debian's keys.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import shutil

@@ -1,7 +1,5 @@
 """Fetches etcd's releases to the worker, and provides its programs there: to read snapshots, never to serve."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import platform

@@ -5,8 +5,6 @@ the issues named in each note. Every rendered setting was tested on etcd 3.5.35,
 no "unrecognized environment variable").
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ The cache has one directory for each verified tarball, named after its SHA-256, 
 the checksum from its checksum file. So a second run needs no network. Tarballs are verified again before use.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

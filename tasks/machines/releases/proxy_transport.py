@@ -1,7 +1,5 @@
 """Sends each request of a download through the web proxy that the environment names for its server."""
 
-from __future__ import annotations
-
 import ssl
 from contextlib import ExitStack
 from urllib.request import getproxies, proxy_bypass
@@ -31,7 +29,7 @@ class ProxyTransport(httpx.BaseTransport):
         proxy = _find_proxy(request.url)
         try:
             transport = httpx.HTTPTransport(verify=self._tls_context, proxy=proxy)
-        except (ImportError, ValueError, httpx.InvalidURL):
+        except ImportError, ValueError, httpx.InvalidURL:
             variable = f"{request.url.scheme}_proxy"
             raise ReleaseError(  # without the proxy's URL, which may have a password
                 f"the proxy for {request.url.host} in {variable} or all_proxy is not the URL of an HTTP proxy",

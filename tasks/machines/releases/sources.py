@@ -1,7 +1,5 @@
 """Sources of releases: the project's own download site, a mirror over http(s), a directory, a tarball."""
 
-from __future__ import annotations
-
 import os
 import re
 import ssl

@@ -1,7 +1,5 @@
 """Finds the parts in which a host's copy of a file differs from ours, by the SHA-256 of each block."""
 
-from __future__ import annotations
-
 import hashlib
 import threading
 from collections.abc import Iterator, Sequence

@@ -6,8 +6,6 @@ and decompresses three times as fast; gzip compresses to 6% at 300 MB/s and deco
 time than gzip on both sides, and a network of 1 Gbit/s transfers 110 MB/s.
 """
 
-from __future__ import annotations
-
 import gzip
 import zlib
 from collections.abc import Collection, Iterator

@@ -5,8 +5,6 @@ read. Jump hosts are Fabric gateways, verified like any other host. For ``ssh.al
 :mod:`tasks.machines.ssh.openssh`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os
@@ -142,7 +140,7 @@ def _is_in_agent(path: Path) -> bool:
         blobs = [key.blob for key in agent.get_keys()]
     try:
         return parse_ssh_public_key(Path(f"{path}.pub").read_text()).blob in blobs
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return bool(blobs)
 
 

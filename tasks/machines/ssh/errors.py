@@ -4,8 +4,6 @@ The result is always an error of :mod:`tasks.errors`; :func:`is_transient_host_e
 retry.
 """
 
-from __future__ import annotations
-
 import errno
 import re
 import socket

@@ -5,8 +5,6 @@ the first known type from the server, which causes false mismatches; Fabric turn
 here, according to sshd(8), SSH_KNOWN_HOSTS FILE FORMAT.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import fnmatch
@@ -136,7 +134,7 @@ def _matches_host(patterns: str, host_name: str) -> bool:
 def _matches_hash(patterns: str, host_name: str) -> bool:
     try:
         salt, digest = (base64.b64decode(part) for part in patterns[3:].split("|"))
-    except (ValueError, binascii.Error):
+    except ValueError, binascii.Error:
         return False
     return hmac.compare_digest(hmac.new(salt, host_name.encode(), hashlib.sha1).digest(), digest)
 

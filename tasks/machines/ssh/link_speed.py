@@ -1,7 +1,5 @@
 """Measures whether the link to a host is so slow that compressing on the host saves time."""
 
-from __future__ import annotations
-
 from tasks.base.config.cluster import Host
 from tasks.machines.ssh.pool import reserve_connection
 from tasks.machines.ssh.shell import Shell

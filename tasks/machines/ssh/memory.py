@@ -1,7 +1,5 @@
 """The memory that downloads leave behind."""
 
-from __future__ import annotations
-
 import ctypes
 
 _M_ARENA_MAX = -8  # from glibc's malloc.h

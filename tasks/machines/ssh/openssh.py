@@ -5,8 +5,6 @@ hardware tokens. One ``ssh`` process logs in, and stays as the master of the con
 process that uses its socket (ssh_config(5), ControlMaster).
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

@@ -5,8 +5,6 @@ threads share it, one operation at a time (MaxSessions 1 is enough). It is repla
 much data that SSH would exchange new keys (paramiko has lost transports during that, at 512 MiB).
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Hashable, Iterator

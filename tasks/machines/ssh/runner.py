@@ -4,8 +4,6 @@ Fabric's own runners read standard input one character at a time, with pauses, a
 every piece (8 MiB on one line took 10 s). So only Fabric's connections are used.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal
@@ -108,7 +106,7 @@ class RemoteProcess:
             self._transport.open_session(timeout=RESPONSE_SECONDS).close()
         except paramiko.ChannelException:
             pass  # a refusal is a response
-        except (paramiko.SSHException, OSError, EOFError):
+        except paramiko.SSHException, OSError, EOFError:
             return False
         return ended or not self.ended()
 
@@ -236,7 +234,7 @@ def _send_input(
             if not isinstance(piece, WaitForOutput):
                 try:
                     process.write(piece)
-                except (OSError, EOFError):
+                except OSError, EOFError:
                     break
             elif not _wait_for_output(piece, process, stdout, stderr):
                 break

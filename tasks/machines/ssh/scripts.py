@@ -11,8 +11,6 @@ messages of a login shell, and "never started" from "ran and failed". ``timeout`
 worker disappears.
 """
 
-from __future__ import annotations
-
 import hashlib
 import posixpath
 import secrets

@@ -10,8 +10,6 @@ util-linux on the host. In a directory that another user can write, such as etcd
 change survives a power cut.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import posixpath
@@ -222,7 +220,7 @@ class Shell:
         reused = connection.link is not None
         try:
             return run_process(connection.ensure_connected(self.host).create_process(), command, counted_stdin, timeout)
-        except (paramiko.SSHException, OSError, EOFError):
+        except paramiko.SSHException, OSError, EOFError:
             # A pooled connection may have dropped unnoticed. Nothing was sent, so one retry is safe.
             if counted_stdin.has_started or not reused:
                 raise

@@ -6,8 +6,6 @@ offset in the file, so a command that is still running after its connection brok
 to the same place. Hosts need only coreutils; with zstd or gzip on the host, data is compressed where that is faster.
 """
 
-from __future__ import annotations
-
 import hashlib
 import shlex
 import time
@@ -18,7 +16,7 @@ from dataclasses import dataclass
 from functools import partial
 from io import BufferedReader
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from tasks.base.output.progress import MeteredFile, ProgressMeter
 from tasks.base.run import announce_retry
@@ -447,8 +445,6 @@ def _checksum_error(shell: Shell, remote: str, reason: str) -> HostError:
 MIN_BYTES_PER_SECOND = 256 << 10  # bytes per second; a slower command is ended and started from scratch
 _LOCAL_COPY_SPEEDUP = 32  # a copy within a host that is not this much faster is given up, and the data is sent
 
-T = TypeVar("T")
-
 
 class TransferRetryPolicy:
     """Retries as the cluster file says, but counts only the attempts since the last progress."""
@@ -468,7 +464,7 @@ class TransferRetryPolicy:
             raise error
         time.sleep(delay)
 
-    def run(self, command: Callable[[], T], *, retry_timeouts: bool = False) -> T:
+    def run[T](self, command: Callable[[], T], *, retry_timeouts: bool = False) -> T:
         """Repeat a command, which must be safe to repeat, until it succeeds.
 
         Args:

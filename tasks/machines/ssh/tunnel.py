@@ -4,8 +4,6 @@ A tunnel opens its own connection, because those of the pool run one operation a
 :data:`RECONNECT_AFTER_BYTES` bytes, new streams get a new connection; the old one keeps its open streams.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl

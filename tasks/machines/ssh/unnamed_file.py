@@ -4,8 +4,6 @@ A process on the host keeps it open, and commands read it through ``/proc``. Tha
 transfer can be resumed. It ends when nobody reads the file any more; the kernel then frees the disk space.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The timelines on one host, from its facts. Pure."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import replace

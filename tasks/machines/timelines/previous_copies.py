@@ -3,8 +3,6 @@
 These are observations; :mod:`tasks.operations.restore.loss` concludes from them what is lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal, NamedTuple

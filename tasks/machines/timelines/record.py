@@ -7,8 +7,6 @@ write there. So root first keeps a copy out of that user's reach, named after it
 it is confirmed (design.md#timeline-records, :func:`tasks.machines.timelines.host_timelines.confirm_records`).
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import json
@@ -151,7 +149,8 @@ def new_timeline(
     """
     members = tuple((host.name, host.peer_url) for host in cluster.hosts)
     etcd_id = compute_etcd_cluster_id([url for _, url in members], token)
-    field_values = {"etcd_id": etcd_id, "member": members[0][0], "version": cluster.release.version} | fields
+    field_values: dict[str, Any] = {"etcd_id": etcd_id, "member": members[0][0], "version": cluster.release.version}
+    field_values |= fields
     for name in field_values.keys() & {"requested_by", "reason"}:
         field_values[name] = to_printable_text(field_values[name])
     source = replace(source, name=to_printable_text(source.name))

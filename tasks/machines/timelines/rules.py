@@ -10,8 +10,6 @@ what :func:`advise_recovery` recommends. ``tests/support/timelines/model.py`` tr
 faults, interruptions and commands; change them only together with it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Literal, NamedTuple, Protocol
 

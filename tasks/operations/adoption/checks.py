@@ -1,7 +1,5 @@
 """Reasons not to adopt a member (design.md#adoption). Pure; all are checked before anything is changed."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The phases of adopt-cluster (design.md#adoption); :mod:`flows.adopt_cluster` has their order. Pure."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from tasks.base.config.cluster import Cluster, Host

@@ -5,8 +5,6 @@ Every file that etcd-flows may replace is copied to ``previous/files`` in the re
 (design.md#adoption).
 """
 
-from __future__ import annotations
-
 import posixpath
 import shlex
 from dataclasses import dataclass, replace

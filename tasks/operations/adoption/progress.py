@@ -6,8 +6,6 @@ etcd-flows writes. See :mod:`tasks.operations.adoption.checks` for the refusals,
 order of the phases. See design.md#adoption.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime

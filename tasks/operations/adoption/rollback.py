@@ -4,8 +4,6 @@ All members are stopped first: a member with the setup of etcd-flows refuses the
 :mod:`flows.destroy_cluster` has the order of the phases.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime

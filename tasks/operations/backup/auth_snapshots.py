@@ -1,7 +1,5 @@
 """Snapshots after changes of users, roles or the authentication setting, which no watch reports."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future

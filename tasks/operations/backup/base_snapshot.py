@@ -1,7 +1,5 @@
 """The snapshot from which stored changes continue, and the lock that it needs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 

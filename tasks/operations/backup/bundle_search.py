@@ -5,8 +5,6 @@ if the operator names its snapshot. Whether the data of a snapshot is intact, or
 matter here: its signed manifest identifies the bundle, and the most recent cluster file and CA fit all data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime
 

@@ -1,7 +1,5 @@
 """Watch all keys of a running cluster, and cut their changes into segments; :mod:`.continuous` stores those."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ Watching and resuming are in :mod:`.change_watcher` and :mod:`.resume_point`, pa
 the snapshots to continue from in :mod:`.base_snapshot`, and those for users and roles in :mod:`.auth_snapshots`.
 """
 
-from __future__ import annotations
-
 import contextvars
 import threading
 import time

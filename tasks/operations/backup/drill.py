@@ -4,8 +4,6 @@ A drill needs only the store and the key (design.md#drills). It takes as long as
 the snapshot.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Iterable, Iterator, Sequence
@@ -278,7 +276,7 @@ def record_drill_errors(repository: SnapshotRepository, entry: CatalogEntry) -> 
     """
     try:
         yield
-    except (InputError, DecryptionError, StoreError):
+    except InputError, DecryptionError, StoreError:
         raise
     except EtcdFlowsError as error:
         with suppress(EtcdFlowsError):  # the first error matters more

@@ -3,8 +3,6 @@
 A backup is never refused, since the cluster's data may be right. But it must not become the newest one without a word.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Remove the objects of many snapshots with few requests, in the order that :mod:`.snapshot_removal` explains."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from os.path import commonprefix

@@ -4,8 +4,6 @@
 return work on one :class:`Backup`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import AbstractContextManager

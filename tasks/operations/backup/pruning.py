@@ -3,8 +3,6 @@
 The rules and the plan are in :mod:`tasks.data.copies.retention` and :mod:`tasks.operations.backup.snapshot_removal`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta

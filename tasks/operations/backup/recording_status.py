@@ -1,7 +1,5 @@
 """What a run of continuous-backup has stored so far, for its artifact and its report."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime

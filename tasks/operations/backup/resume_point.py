@@ -1,7 +1,5 @@
 """Where continuous backup resumes, and whether its changes need a newer snapshot to start from. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta

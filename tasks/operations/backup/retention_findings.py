@@ -1,7 +1,5 @@
 """What the operator has to decide about retention; the same words for backups, prune-snapshots and checks. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from datetime import datetime
 

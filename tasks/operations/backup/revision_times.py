@@ -6,8 +6,6 @@ later revisions were written after it was requested. A time is exact if these tw
 See design.md#complete-changes.
 """
 
-from __future__ import annotations
-
 import contextvars
 import threading
 from bisect import bisect_right

@@ -1,7 +1,5 @@
 """What a backup does around its phases: it ranks the members, locks the cluster, and publishes its result."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress

@@ -3,8 +3,6 @@
 That needs no secret age key: the parts are not decrypted. Their signatures are verified, and the pack is signed.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

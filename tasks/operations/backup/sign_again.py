@@ -6,8 +6,6 @@ after all were signed, and the new one was read back. While both keys are truste
 another run does what is left. See design.md#any-machine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime

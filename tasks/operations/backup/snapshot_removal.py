@@ -6,8 +6,6 @@ prune, once they are older than any capture may take (design.md#manifests). Only
 manifest; so if such objects include a pin, someone else has removed the manifest, and they are kept.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import MAXYEAR, datetime, timedelta

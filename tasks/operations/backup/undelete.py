@@ -4,8 +4,6 @@ A recovery deletes nothing: the first version of each object becomes the current
 last, so an interrupted run leaves no incomplete snapshot. Running it again recovers the rest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Verify many stored copies in one run: select them, read one after the other, and publish the result."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The differences between a cluster file and its hosts: what bootstrap-cluster has to change. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime

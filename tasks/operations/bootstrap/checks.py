@@ -1,7 +1,5 @@
 """Reasons not to bootstrap a cluster, or to do less than that. All are checked before any host is changed."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 

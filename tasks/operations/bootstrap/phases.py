@@ -1,7 +1,5 @@
 """The phases of bootstrap-cluster. Pure. Their order is in :func:`flows.bootstrap_cluster.plan_bootstrap`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from datetime import UTC, datetime
 

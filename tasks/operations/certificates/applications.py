@@ -1,7 +1,5 @@
 """Which applications a stage of rotate-ca concerns, according to the record of their certificates."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from tasks.base.config.cluster import Cluster

@@ -1,7 +1,5 @@
 """What renew-certificates needs to know about the members' certificates, and their metrics after a change."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from datetime import datetime
 

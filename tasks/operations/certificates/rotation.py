@@ -1,7 +1,5 @@
 """The checks, restarts and notes of rotate-ca; :mod:`tasks.machines.pki.rotation_files` has the CAs' files."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from cryptography import x509

@@ -4,8 +4,6 @@ Their order is in :func:`flows.bootstrap_control_plane.plan_control_plane_restor
 ``kubeadm init``, all of which can be repeated. None joins: etcd's members are restored together.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Nothing is changed here. The phases are in :mod:`tasks.operations.control_plane.phases`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import shlex
 from collections.abc import Iterator, Mapping, Sequence

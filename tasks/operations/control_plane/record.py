@@ -4,8 +4,6 @@ It is the first file that a new node gets, and is removed when Kubernetes works.
 other files are ours, and needs neither the store nor the keys once etcd has its data.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """What maintain-cluster checks, locks and measures."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 

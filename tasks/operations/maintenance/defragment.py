@@ -5,8 +5,6 @@ timed out (measured, etcd 3.6). So members defragment during a restart, when cli
 reads.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Which prefixes fill a cluster's database."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from tasks.base.config.cluster import Cluster

@@ -9,8 +9,6 @@ is skipped if there is enough space below the quota; otherwise a snapshot with t
 store works, the compaction is also skipped if a little space is left; otherwise the operator has to approve it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from functools import partial

@@ -5,8 +5,6 @@ operator removes it. Backups may lack what was written there last. So each direc
 snapshot, and that is opened, before the directory is removed.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace

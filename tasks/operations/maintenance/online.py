@@ -4,8 +4,6 @@ A member does not respond while it defragments. So only one does that at a time,
 serve, and the leader last.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field

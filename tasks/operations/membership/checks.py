@@ -1,7 +1,5 @@
 """Reasons not to add, replace or remove a member. Pure; all are checked before anything is changed."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from tasks.base.config.cluster import Cluster, Host

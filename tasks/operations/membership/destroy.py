@@ -3,8 +3,6 @@
 For an adopted cluster, see :mod:`tasks.operations.adoption.rollback`.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from tasks.base.config.commands import describe_unregistering

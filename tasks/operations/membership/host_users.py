@@ -1,7 +1,5 @@
 """The users that the certificates of a new member's host need in a cluster with authentication."""
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ There is no record of an unfinished replacement. If etcd already runs as the lea
 resumes there; otherwise it starts from scratch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime

@@ -3,8 +3,6 @@
 A phase that is not needed has no steps, and is left out of the plan.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 from functools import partial

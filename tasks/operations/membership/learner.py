@@ -5,8 +5,6 @@ only the learner's disk usage shows that progress, its status does not. Then it 
 since. The wait fails if neither makes progress for a while.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 import time

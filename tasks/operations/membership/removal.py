@@ -1,7 +1,5 @@
 """The checks, phases and notes of remove-member; :mod:`flows.remove_member` has their order."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 

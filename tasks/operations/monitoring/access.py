@@ -1,7 +1,5 @@
 """How people reach the web pages on a monitoring host."""
 
-from __future__ import annotations
-
 import ipaddress
 import shlex
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Actions of the steps on a monitoring host. Each can be interrupted and applied again; none contains a secret."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import posixpath

@@ -4,8 +4,6 @@ Alertmanager reads a single file. Each cluster therefore has its own part on the
 generated from all parts. A run never changes the parts of other clusters. Secrets are in separate files.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """What enable-monitoring checks before it changes anything."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from tasks.base.config.cluster import Cluster, MonitoringHost

@@ -1,7 +1,5 @@
 """Read the state of a monitoring host in one round trip."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The files that a monitoring host needs for one cluster, by program, and Prometheus's client certificate."""
 
-from __future__ import annotations
-
 import hashlib
 import importlib.resources
 import json

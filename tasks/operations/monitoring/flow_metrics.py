@@ -1,7 +1,5 @@
 """etcd-flows' own metrics about backups, drills, certificates and clusters, and their file on a host."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 import posixpath

@@ -3,8 +3,6 @@
 Sources, below grafana.com/docs/grafana/latest: setup-grafana/configure-grafana and administration/provisioning.
 """
 
-from __future__ import annotations
-
 import importlib.resources
 from urllib.parse import urlsplit
 

@@ -1,7 +1,5 @@
 """The password of Grafana's administrator: a secret from the cluster file, or a generated one."""
 
-from __future__ import annotations
-
 import secrets
 from dataclasses import dataclass
 from pathlib import Path

@@ -3,8 +3,6 @@
 Sources: grafana.com/docs/grafana/latest, "HTTP API" (data source, folder/dashboard search) and "Grafana server CLI".
 """
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import dataclass
 from http import HTTPStatus

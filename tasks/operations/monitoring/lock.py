@@ -1,7 +1,5 @@
 """The lock of a monitoring host. Several clusters may share the host, so all of them use the same lock."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Switch on the members' metrics: the part of the cluster file that enable-monitoring applies to them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace

@@ -4,8 +4,6 @@ A marker file on the host shows that a program has not loaded its current config
 completes an interrupted one.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
@@ -199,7 +197,7 @@ def _find_install_reason(setup: _Setup, program: MonitoringProgram, version: str
         return "it is not installed"
     try:
         checksums = from_json(receipt)["binaries"]
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return "the installed files are not recorded"
     for name in program.product.programs:
         binary = setup.facts.host.file(program.binary_path(version, name))

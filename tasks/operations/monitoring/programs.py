@@ -1,7 +1,5 @@
 """The programs on a monitoring host: releases, paths, ports and arguments."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 from dataclasses import dataclass

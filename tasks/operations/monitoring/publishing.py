@@ -1,7 +1,5 @@
 """Collecting and publishing the metrics at the end of a flow. An error is only a warning, and never fails the run."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from datetime import UTC, datetime

@@ -4,8 +4,6 @@ Files of other clusters are not changed. With the last cluster, all programs, th
 removed. Collected data and users are kept.
 """
 
-from __future__ import annotations
-
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message
 from tasks.machines.parallel import run_on_hosts

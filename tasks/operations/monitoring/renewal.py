@@ -1,7 +1,5 @@
 """Renewing the client certificate with which Prometheus reads the members' metrics, for renew-certificates."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from tasks.base.config.cluster import Cluster

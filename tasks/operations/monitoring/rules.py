@@ -4,8 +4,6 @@ The templates are in ``rules.yaml``. Each generated file selects only the series
 clusters can share one Prometheus.
 """
 
-from __future__ import annotations
-
 import importlib.resources
 import re
 from collections.abc import Iterator, Mapping

@@ -5,8 +5,6 @@ installed one is used, so that a run for one cluster never downgrades a program 
 no file requires the newer one. For all other settings the last run wins, and the plan reports differences.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Updating Prometheus's targets after members have changed, and the last task of flows that add or adopt members."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from typing import NamedTuple

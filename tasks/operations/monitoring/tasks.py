@@ -1,7 +1,5 @@
 """Tasks on monitoring hosts."""
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import replace
 from datetime import datetime
@@ -81,7 +79,7 @@ def read_prometheus_cert_expiry(cluster: Cluster) -> datetime | None:
         content = shell.run(script, what="reading Prometheus's certificate").stdout
     try:
         return parse_pem_certificates(content)[0].not_valid_after_utc
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         return None
 
 

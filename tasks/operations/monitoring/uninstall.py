@@ -1,7 +1,5 @@
 """The steps that uninstall programs from a monitoring host. Their data and their users are kept. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from tasks.machines.plans.model import Step

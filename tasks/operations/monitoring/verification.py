@@ -1,7 +1,5 @@
 """Verify a monitoring host: configuration loaded, metrics from all members, alerts delivered."""
 
-from __future__ import annotations
-
 import shlex
 import ssl
 import time
@@ -325,7 +323,7 @@ def summarize_health_responses(responses: Mapping[str, tuple[int, str]]) -> str:
 def _parse_reason(text: str) -> str:
     try:
         return str(from_json(text)["reason"])[:200]
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         return " ".join(text.split())[:200]
 
 

@@ -3,8 +3,6 @@
 They are those of the restored data. :mod:`tasks.operations.restore.previous_auth` finds out what they were before.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Reasons not to restore. All are checked before any member is stopped."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace

@@ -5,8 +5,6 @@ promotes itself without comparing its data. Seen: 2,776 acknowledged rows lost; 
 only the keys is not enough: clients' keep-alives would succeed, and they would never register again.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 

@@ -3,8 +3,6 @@
 So the members never serve with the access rules of an older snapshot, or without any. Other users are the snapshot's.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 

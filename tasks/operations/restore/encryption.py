@@ -1,7 +1,5 @@
 """Refusing a restore of Kubernetes' data that its API servers could not decrypt."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Events and metrics about a restore, for Prefect's automations and for Prometheus."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime

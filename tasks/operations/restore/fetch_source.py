@@ -3,8 +3,6 @@
 It is verified on the worker before any host is changed.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Sequence
 from contextlib import nullcontext, suppress
@@ -184,7 +182,7 @@ def _find_other_copy(catalogs: Sequence[Catalog], entry: CatalogEntry) -> Catalo
         return None
     try:
         return find_snapshot(catalogs, entry.name) if catalogs else None
-    except (InputError, Refused):
+    except InputError, Refused:
         return None
 
 

@@ -4,8 +4,6 @@ Before clients are stopped, the hosts get a note about the hooks that start them
 succeeded. Each hook therefore runs at least once, and perhaps more often.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

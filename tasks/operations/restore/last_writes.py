@@ -10,8 +10,6 @@ lost: then it has all writes since a backup. Of such logs, the longest is applie
 * the log has a gap.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path

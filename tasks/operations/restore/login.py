@@ -5,8 +5,6 @@ neither verified nor backed up, and that would show only after the previous ones
 the password of the cluster file, and the plan says so.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 

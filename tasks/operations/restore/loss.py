@@ -4,8 +4,6 @@ The plan computes it from what is known before the restore. The report computes 
 read and stored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple

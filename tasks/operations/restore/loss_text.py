@@ -4,8 +4,6 @@ Each line has a label: ``undone`` for writes that another copy still has, ``lost
 those at the end of a member's log, and ``unknown`` for what could not be read or compared.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import get_args

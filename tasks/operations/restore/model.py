@@ -1,7 +1,5 @@
 """What a restore is made of: the request, the data that every member gets, and the state of the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime

@@ -5,8 +5,6 @@ host starts from its disk, the others may start from a snapshot that they reques
 blocks that differ. That merely saves time: whatever a host fails to get in this way, it gets from the worker.
 """
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """The notes of a restore's plan: what the operator has to know or do, and the details of its summary."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from tasks.base.messages import Wording

@@ -3,8 +3,6 @@
 Their order is in :func:`flows.disaster_restore.plan_restore`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Preparing a restore on the worker: fetch the data, check it, write the file for the hosts, define the timeline."""
 
-from __future__ import annotations
-
 import secrets
 import time
 import uuid

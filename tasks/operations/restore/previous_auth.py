@@ -3,8 +3,6 @@
 A source that can't be read shows nothing: a restore must not depend on it.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

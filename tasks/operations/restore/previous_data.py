@@ -9,8 +9,6 @@ Each host gets a note about its directory before the commit, which stays until t
 interrupted, check-cluster reports it, and bootstrap-cluster or the next restore does the rest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace

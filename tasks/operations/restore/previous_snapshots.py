@@ -4,8 +4,6 @@ Only hashes show that one directory has the data of another. Members that serve 
 after some of them were reset to images, and equal or lower revisions don't show it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace

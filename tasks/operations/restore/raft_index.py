@@ -10,8 +10,6 @@ got a raft snapshot from its leader: a snapshot file and two records of the log 
 that it includes it. This needs no setting, and so it also works for members that another tool has set up.
 """
 
-from __future__ import annotations
-
 import shlex
 import tempfile
 from collections.abc import Iterator

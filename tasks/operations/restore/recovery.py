@@ -1,7 +1,5 @@
 """What a restore does if a phase fails: roll back before its commit, finish after it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import partial

@@ -4,8 +4,6 @@ Scripts and people repeat requests whose result they have missed. That must neit
 since, nor report success while the cluster has other data than was requested.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from tasks.base.config.cluster import Cluster

@@ -6,8 +6,6 @@ old cluster can have used, and everything before it is marked as compacted: watc
 and start from scratch. etcd's documentation: 1e9 is enough for a week at 1500 writes a second.
 """
 
-from __future__ import annotations
-
 import math
 
 from tasks.errors import Refused

@@ -3,8 +3,6 @@
 Nothing is stored here, so ``--plan`` does the same as the run.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The file that every host gets: the source, without what must not be restored (:mod:`.contents`)."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path

@@ -3,8 +3,6 @@
 It is the same for ``--plan`` and for the run.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from pathlib import Path
 

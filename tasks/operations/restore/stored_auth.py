@@ -1,7 +1,5 @@
 """The last status of a cluster's authentication that its stores show, in manifests and stored changes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path

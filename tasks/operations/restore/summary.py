@@ -1,7 +1,5 @@
 """What a restore costs, in time and keys: the lines that open its plan, its approval and its report. Pure."""
 
-from __future__ import annotations
-
 from tasks.base.output.blocks import LabelledLines
 from tasks.base.output.units import format_age, format_time, plural
 from tasks.data.cluster.state import ClusterState

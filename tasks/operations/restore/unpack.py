@@ -1,7 +1,5 @@
 """Place a snapshot's data on a host, next to the data in use, which is not changed."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Everything before the first revision of the restored cluster is compacted, and t
 of keys is that of the snapshot, however much clients write in the meantime (seen with etcd 3.5 and 3.6).
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -64,7 +62,7 @@ def run_trial_start(restore: Restore, context: RunContext) -> None:
             # If the file has a checksum, it was compared or written here, and each host compares it too.
             with serve_snapshot_temporarily(restore.file, binaries, scratch, skip_hash_check=True):
                 pass
-    except (TemporaryMemberFailed, SnapshotDamaged):
+    except TemporaryMemberFailed, SnapshotDamaged:
         raise
     except SnapshotError as error:
         emit("warning", Message("etcd could not be started on the data here before the restore: ", error.message))

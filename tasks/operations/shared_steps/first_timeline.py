@@ -1,7 +1,5 @@
 """Which data each member uses: new and adopted timelines, and the phases that write state files. Pure."""
 
-from __future__ import annotations
-
 import re
 import secrets
 import uuid

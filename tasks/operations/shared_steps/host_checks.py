@@ -1,7 +1,5 @@
 """Reasons not to write a member's data to a host, for restores and new members. Pure."""
 
-from __future__ import annotations
-
 from tasks.base.config.cluster import Cluster, Host
 from tasks.base.messages import Command, Message
 from tasks.base.output.units import format_size

@@ -7,8 +7,6 @@ removed. These refusals are temporary, so the change is retried.
 Learners are added and promoted in :mod:`tasks.operations.membership.learner`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 from collections.abc import Iterable

@@ -4,8 +4,6 @@
 refuse unless all other members are healthy. No lock is held between two operations.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass
 

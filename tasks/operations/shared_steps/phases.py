@@ -1,7 +1,5 @@
 """Steps and phases that several flows use when they change the members of a cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 

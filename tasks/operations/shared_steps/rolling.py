@@ -1,7 +1,5 @@
 """Restart members and replace their certificates, one at a time, while the cluster serves."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace

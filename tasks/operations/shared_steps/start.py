@@ -1,7 +1,5 @@
 """The phases that start stopped members in parallel and wait for them, for bootstraps and rollbacks. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from tasks.base.config.cluster import Cluster

@@ -1,7 +1,5 @@
 """Storing data directories as snapshots, before their member is rebuilt or the directories are removed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
 

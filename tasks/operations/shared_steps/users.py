@@ -1,7 +1,5 @@
 """The steps that give a cluster the users and roles of its file's ``clients``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime

@@ -5,8 +5,6 @@ value; keys that someone else has changed since are left unchanged and reported.
 status does not count as a change: controllers make these all the time, also in reaction to the run's earlier writes.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

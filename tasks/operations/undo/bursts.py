@@ -4,8 +4,6 @@ Such changes follow each other closely, have the same writer, change each key on
 doubt, they stay separate: a second command costs little, while one that undoes an unrelated change does harm.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """What Kubernetes deletes together with an object, so that it is restored together with it."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Container
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Read the changes of the selected keys, with all that is needed to see which incidents they belong to."""
 
-from __future__ import annotations
-
 import sys
 from bisect import bisect_left, bisect_right
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Classify the versions of keys: which changes were requested, by whom and when, and which only followed from them."""
 
-from __future__ import annotations
-
 import math
 import time
 from bisect import bisect_left, bisect_right

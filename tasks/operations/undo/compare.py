@@ -1,7 +1,5 @@
 """Compare a snapshot with the running cluster, key by key, and plan which keys to restore."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path

@@ -4,8 +4,6 @@ Kubernetes often deletes an object in several steps, and then deletes what depen
 first step of the first deletion is complete: from any later one, restored objects would be deleted again.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ The API server checks the first two when an object is created, and controllers d
 is deleted (NamespacedResourcesDeleter, CRDFinalizer and attemptToDeleteItem in Kubernetes' garbage collector).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain

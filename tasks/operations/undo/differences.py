@@ -1,7 +1,5 @@
 """Incidents whose changes are compacted: what is left of them is the difference between a backup and the cluster."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 An undo returns to the state right before its incident, which may already have been wrong or incomplete.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 

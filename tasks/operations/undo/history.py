@@ -1,7 +1,5 @@
 """All versions of keys: from the running cluster since its last compaction, and from stored changes before that."""
 
-from __future__ import annotations
-
 import math
 import sys
 from bisect import bisect_left

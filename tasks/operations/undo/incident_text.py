@@ -1,7 +1,5 @@
 """Say in one line what an incident has done. Pure."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Incidents: the changes of one command or one operation of Helm, with the deletions that followed from them. Pure."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace

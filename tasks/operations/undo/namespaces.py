@@ -4,8 +4,6 @@ Kubernetes first marks a namespace as terminating, then deletes all objects in i
 no namespace: one whose claim is deleted is released, and with the reclaim policy ``Delete`` deleted with its disk.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Find what went with the keys of a plan, so that the plan can name what it leaves out."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 from dataclasses import dataclass

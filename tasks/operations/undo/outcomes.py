@@ -1,7 +1,5 @@
 """What a restore of keys can decide about one key."""
 
-from __future__ import annotations
-
 from typing import Literal, get_args
 
 #: ``add``, ``overwrite`` and ``delete`` change a key; the others leave it unchanged: ``unchanged``; ``conflict``, it

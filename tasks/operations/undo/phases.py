@@ -4,8 +4,6 @@ The first compares the keys and saves a plan, without changing the cluster. The 
 under the cluster's lock.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager

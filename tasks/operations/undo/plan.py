@@ -4,8 +4,6 @@ By default, keys that are not in the snapshot, or have another value there, are 
 later. Keys with a lease are locks, registrations or events: restored without their lease, they would never expire.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import hashlib

@@ -4,8 +4,6 @@ Owners and definitions that were deleted are restored too. Objects that were not
 controller replaces, are left out. Any other object that Kubernetes would delete again is a reason to refuse the plan.
 """
 
-from __future__ import annotations
-
 import shlex
 import time
 from collections.abc import Callable, Iterator

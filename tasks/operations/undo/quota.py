@@ -1,7 +1,5 @@
 """Restored keys must not fill the database: at its quota, etcd refuses the writes of all clients."""
 
-from __future__ import annotations
-
 from tasks.base.config.cluster import Cluster
 from tasks.base.output.units import format_size
 from tasks.errors import Refused

@@ -4,8 +4,6 @@ A value is reserved just before its Service is written, and released after the S
 in between, the value stays reserved without a Service, and the API server frees it within minutes.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Find the resources that ``--resource`` names. A name that selects nothing must not look like "no change"."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack

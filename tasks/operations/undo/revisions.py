@@ -1,7 +1,5 @@
 """Plans whose old values were read from the cluster itself, which keeps them only until it compacts."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from tasks.base.config.cluster import Cluster
@@ -81,7 +79,7 @@ def find_stored_revision(catalogs: Sequence[Catalog], plan: SavedKeyPlan) -> Cat
     """Find the stored data of the same cluster from which the plan's revision can be read; None if there is none."""
     try:
         entry = find_snapshot(catalogs, plan.header.snapshot)
-    except (InputError, Refused):
+    except InputError, Refused:
         return None
     snapshot_revision, _ = plan.revisions
     has_revision = entry.segments or entry.manifest.revision_min >= snapshot_revision

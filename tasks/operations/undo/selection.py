@@ -1,7 +1,5 @@
 """Select keys by name, by prefix, or as Kubernetes objects. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 

@@ -1,7 +1,5 @@
 """Opening both sides of a comparison: the earlier state of the keys, and the running cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace

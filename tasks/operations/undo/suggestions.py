@@ -1,7 +1,5 @@
 """What ``history`` says about each incident, and the one command that undoes it."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Callable, Iterator, Sequence

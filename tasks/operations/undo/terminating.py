@@ -3,8 +3,6 @@
 Such a deletion may never end, so the refusal names what blocks it, with the commands that release it.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections import defaultdict

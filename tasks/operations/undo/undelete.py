@@ -1,7 +1,5 @@
 """``restore-keys --undelete``: find the last state in which a deleted namespace was complete."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, suppress

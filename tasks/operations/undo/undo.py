@@ -1,7 +1,5 @@
 """Undo an accident: find the keys that it has changed, and those that were changed again since."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """The options of restore-keys that undo one incident, and nothing that others have changed at the same time. Pure."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Set
 

@@ -1,7 +1,5 @@
 """Values, and their changes, as text for the operator: Kubernetes objects as kubectl shows them, others as they are."""
 
-from __future__ import annotations
-
 import difflib
 import json
 import re

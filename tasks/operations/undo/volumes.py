@@ -8,8 +8,6 @@ first. The disk of a volume that is already ``Released`` is deleted without anot
 sig-storage-lib-external-provisioner), so such a volume is never written.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -59,7 +57,7 @@ def parse_volume_claim(key: bytes, value: bytes) -> VolumeClaimRef | None:
     try:
         uid, policy, phase = (_read_text_field(value, path) for path in (_CLAIM_UID, _POLICY, _PHASE))
         path = "/".join(_read_text_field(value, part) for part in (_CLAIM_NAMESPACE, _CLAIM_NAME))
-    except (ValueError, AttributeError):
+    except ValueError, AttributeError:
         return VolumeClaimRef()
     if not uid:
         return None
@@ -152,7 +150,7 @@ class VolumeTracker:
         for key, value in self._replaced.items():
             try:
                 name = _read_text_field(value, _VOLUME_NAME)
-            except (ValueError, AttributeError):
+            except ValueError, AttributeError:
                 volumes_by_claim[key] = b""
                 continue
             volume = key.rpartition(b"persistentvolumeclaims/")[0] + b"persistentvolumes/" + name.encode()

@@ -10,8 +10,6 @@
   the controller, and may remember the controller's owners as deleted.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field

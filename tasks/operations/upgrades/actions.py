@@ -1,7 +1,5 @@
 """What an upgrade or a downgrade does on a host, in addition to installing etcd and restarting it."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The phases that move all members to one version of etcd. Their order is in :mod:`flows.upgrade_cluster`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Rolling back an upgrade that has failed, and repairing what an interrupted one has left."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace

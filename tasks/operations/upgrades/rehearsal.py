@@ -12,8 +12,6 @@ leader, its log has all entries that any copy has. It starts first, with just en
 Where that is impossible, a snapshot is upgraded through the same versions, as a single member on this machine.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import shlex

@@ -5,8 +5,6 @@ heartbeats; the next rehearsal there removes what a reboot has left. If the logi
 run as in :mod:`tasks.data.snapshots.verify.unprivileged`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 from collections.abc import Iterable, Iterator

@@ -4,8 +4,6 @@ Nothing but etcd's data, and where it is, differs from the members: each copy ru
 renders for its version. Its certificates come from a CA that exists only for the copies.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Verifying the result of each stage of an upgrade, before the rest is planned again."""
 
-from __future__ import annotations
-
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Command, Message
 from tasks.base.run import task

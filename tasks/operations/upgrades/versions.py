@@ -7,8 +7,6 @@ first.
 Members with different versions are a normal start: an interrupted run is continued from there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 

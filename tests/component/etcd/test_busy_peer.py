@@ -1,7 +1,5 @@
 """A restart is finished only when the other members, which it makes hash their data, respond again."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The contract of a connection to a member: each test runs over gRPC, through a tunnel, and with etcdctl over SSH."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Downloading releases from an unreliable web server."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer

@@ -1,7 +1,5 @@
 """Comparing real members: by the hash of their last compaction, which costs nothing, and by a full hash."""
 
-from __future__ import annotations
-
 import re
 import urllib.request
 from collections.abc import Callable

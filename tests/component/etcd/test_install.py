@@ -1,7 +1,5 @@
 """Installing a real release on this machine through a real shell."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """What the judge of the histories reads from a real member's data directory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

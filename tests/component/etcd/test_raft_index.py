@@ -1,7 +1,5 @@
 """etcd rejects a token of the previous cluster immediately if its restored log starts at a high index."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Callable

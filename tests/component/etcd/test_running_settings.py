@@ -1,7 +1,5 @@
 """Members are queried where they run, while the cluster file already has other settings."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Stopping a member that is held for a restore."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """A key or a certificate that can't be used is named as the cause, and never looks like a problem of the network."""
 
-from __future__ import annotations
-
 import codecs
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The shell functions for hosts where another tool has set up etcd."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

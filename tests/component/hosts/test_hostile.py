@@ -5,8 +5,6 @@ host replaced each time. The steps that are planned from that are applied as wel
 it is run by a real shell.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os

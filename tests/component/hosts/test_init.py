@@ -1,7 +1,5 @@
 """``etcd-flows init``, run by a user whose SSH configuration has the hosts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

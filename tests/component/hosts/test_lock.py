@@ -1,7 +1,5 @@
 """The lock with real processes, on "hosts" that are directories of this machine, or an sshd on loopback."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Logging in to a real sshd: keys, host keys, jump hosts, addresses."""
 
-from __future__ import annotations
-
 import getpass
 import os
 import socket

@@ -1,7 +1,5 @@
 """Root's scripts use the files of another tool's member, and never give its process root's rights."""
 
-from __future__ import annotations
-
 import base64
 import os
 import shutil

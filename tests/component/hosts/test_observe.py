@@ -1,7 +1,5 @@
 """Facts of this machine, and of a supervisor's program, through the real script."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import platform

@@ -1,7 +1,5 @@
 """Hosts with ``ssh.alias``, which OpenSSH's own program reaches. ``test_shell.py`` runs its scripts that way, too."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

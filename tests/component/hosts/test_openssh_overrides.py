@@ -1,7 +1,5 @@
 """Where the cluster file and the user's SSH configuration disagree about a host with ``ssh.alias``."""
 
-from __future__ import annotations
-
 import pytest
 
 from deployments.cli.commands import doctor

@@ -1,7 +1,5 @@
 """Root's scripts next to a hostile user, who owns the data directory, and plants links, programs and processes."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import pwd

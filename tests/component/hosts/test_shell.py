@@ -1,7 +1,5 @@
 """Running scripts and writing files through a real sshd and on this machine."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Wherever ``ssh HOST true`` works, the installed program's ``init`` and a backup over SSH do, and nowhere else."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Which system calls make a change durable, with GNU's sync and with that of uutils."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

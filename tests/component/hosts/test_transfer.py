@@ -1,7 +1,5 @@
 """Large files over a real sshd: checked, resumed, refused."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import subprocess

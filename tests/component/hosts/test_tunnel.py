@@ -1,7 +1,5 @@
 """A tunnel through a real sshd to a local port of a host."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Accidents that span several kinds take `history`, one plan and one apply, while others keep writing."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import shlex

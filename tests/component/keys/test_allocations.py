@@ -1,7 +1,5 @@
 """Restored objects never share allocated values with others, and a real API server treats their values as taken."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from pathlib import Path

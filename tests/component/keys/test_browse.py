@@ -1,7 +1,5 @@
 """Browsing the keys in snapshots of a real member."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

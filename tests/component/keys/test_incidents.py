@@ -1,7 +1,5 @@
 """Next to real controllers, each suggestion and remedy for a deletion ends with objects that stay."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -4,8 +4,6 @@ The rule: a minute after an undo has exited with 0, all restored objects still e
 conflict. So that doing nothing can't pass, each undo has to succeed, and to restore all that no controller replaces.
 """
 
-from __future__ import annotations
-
 import random
 import shlex
 import time

@@ -1,7 +1,5 @@
 """Objects are shown as a real API server returns them, and namespaces are undeleted next to real controllers."""
 
-from __future__ import annotations
-
 import json
 import random
 import shlex

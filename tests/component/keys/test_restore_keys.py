@@ -1,7 +1,5 @@
 """Restoring keys into a running member: concurrent writes are kept, a killed run resumes, etcd's limits are met."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Undoing an accident: exactly what was changed in it, unless it was changed again since."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """A cluster on loopback, its flows, a node_exporter, and a Prometheus with the generated configuration."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

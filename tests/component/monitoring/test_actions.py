@@ -1,7 +1,5 @@
 """Steps on a monitoring host that need no service manager, applied to directories of this machine."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import tarfile

@@ -3,8 +3,6 @@
 The cluster file and the rules have short times and a small quota, so that these alerts fire and end within a minute.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The metrics of real flows, read by a real node_exporter, and scraped and evaluated by a real Prometheus."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """The files that enable-monitoring writes, checked by promtool and amtool as on the host."""
 
-from __future__ import annotations
-
 import hashlib
 import subprocess
 from dataclasses import replace

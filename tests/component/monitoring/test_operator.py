@@ -1,7 +1,5 @@
 """Manifests for the Prometheus operator, read by models that were made from its published CRDs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -3,8 +3,6 @@
 It is looked for in PATH, and no package has it: prometheus-operator, built from its repository.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import gzip

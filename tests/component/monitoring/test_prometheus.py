@@ -1,7 +1,5 @@
 """A real Prometheus with the files as they are written, scraping three real members over TLS."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shutil

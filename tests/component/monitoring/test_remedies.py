@@ -3,8 +3,6 @@
 Others are in test_data_remedies.py and tests/e2e/test_monitoring.py.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Every alert rule under Prometheus's own rule tester: it fires when it should, and not in a healthy cluster."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Which certificate is used once the copy for a cluster of another tool has expired; the hosts are directories."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

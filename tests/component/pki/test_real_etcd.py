@@ -1,7 +1,5 @@
 """Certificates as a real shell writes them and real etcd members use them, with mutual TLS on loopback."""
 
-from __future__ import annotations
-
 import getpass
 import grp
 import http.client
@@ -181,7 +179,7 @@ def _request_status(host: Host, name: str, path: str) -> int:
     try:
         connection.request("GET", f"/{path}")
         return connection.getresponse().status
-    except (ssl.SSLError, ConnectionError):
+    except ssl.SSLError, ConnectionError:
         return 0
     finally:
         connection.close()

@@ -1,7 +1,5 @@
 """A cluster on loopback for a module's tests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

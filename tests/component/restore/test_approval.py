@@ -1,7 +1,5 @@
 """A restore starts again after its approval, and finds what the approved plan has shown."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

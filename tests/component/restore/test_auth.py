@@ -1,7 +1,5 @@
 """No restore opens a cluster that was closed, whatever is left to show that it was."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Certificates that no other member accepts: check-cluster reports them, and the command that it prints fixes them."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

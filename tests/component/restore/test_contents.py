@@ -1,7 +1,5 @@
 """A snapshot's leases and alarms, and what is lost: in the plan, and in the restored cluster."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """A single member without systemd, whose database is damaged so that etcd opens it, and then crashes."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from pathlib import Path

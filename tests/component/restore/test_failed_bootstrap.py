@@ -1,7 +1,5 @@
 """A failure at each phase of a bootstrap starts no member too early, and the next run continues from there."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A failure at each phase of a restore leaves real members in the state that the error and the docs describe."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import signal

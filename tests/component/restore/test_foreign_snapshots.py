@@ -1,7 +1,5 @@
 """Snapshots of an unrelated etcd. The cluster has an older version, and the addresses of the one in conftest.py."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -29,7 +27,7 @@ def foreign_snapshot(directory: Path, version: str, *, auth: bool = False) -> Pa
         users = ("user add root:secret", "user grant-role root root", "auth enable") if auth else ()
         save = f"snapshot save {file}" + (" --user=root:secret" if auth else "")
         for command in ("endpoint health", "put kept x", *users, save):
-            line = [programs / "etcdctl", f"--endpoints={url}", "--command-timeout=30s", *command.split()]
+            line = [str(programs / "etcdctl"), f"--endpoints={url}", "--command-timeout=30s", *command.split()]
             subprocess.run(line, check=True, capture_output=True, timeout=60)
     finally:
         etcd.terminate()

@@ -1,7 +1,5 @@
 """The graph that Prefect shows of a restore, as its API has it: the labels of the task runs, and their edges."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

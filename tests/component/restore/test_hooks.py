@@ -1,7 +1,5 @@
 """Hooks that run as real commands on this machine."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 

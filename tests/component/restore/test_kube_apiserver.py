@@ -1,7 +1,5 @@
 """A Kubernetes API server keeps working while members restart, and agrees with the cluster after a restore."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta

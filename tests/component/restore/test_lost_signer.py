@@ -1,7 +1,5 @@
 """A worker whose signing key is new restores the backups of the lost one, from the form of a deployment."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

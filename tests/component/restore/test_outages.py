@@ -1,7 +1,5 @@
 """Restores that are cancelled, or lose their worker or server, leave the cluster safe, and the next run finishes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Snapshots as people keep them are restored and imported, whatever their names are."""
 
-from __future__ import annotations
-
 import shutil
 import tarfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A cluster that etcd-flows has built, whose only etcd user has a password."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Point-in-time recovery: changes are stored, a mistake is found, and the state before it is restored."""
 
-from __future__ import annotations
-
 import secrets
 import shlex
 import shutil

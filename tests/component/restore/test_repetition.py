@@ -1,7 +1,5 @@
 """A repeated request succeeds only while the cluster is as that request would leave it."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """What retention learns only from the hosts: the source of an unfinished restore, and that it is too old for them."""
 
-from __future__ import annotations
-
 from hashlib import sha256
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """However a run is interrupted, its last lines are the state, the stake, and a command that finishes its work."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

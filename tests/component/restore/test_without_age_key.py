@@ -1,7 +1,5 @@
 """A worker that can encrypt backups, but not decrypt them, restores what a surviving member has."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Real members and real stores for the tests of snapshots."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Stock age, zstd and tar open our files, and we open theirs."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

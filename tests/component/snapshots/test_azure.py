@@ -1,7 +1,5 @@
 """A store in Azure, with Azurite: each kind of credentials, and the errors. ``test_stores.py`` has the contract."""
 
-from __future__ import annotations
-
 import base64
 import gzip
 import json

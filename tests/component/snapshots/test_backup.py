@@ -1,7 +1,5 @@
 """Complete backups of real members into real stores: correct manifests, and failures of members and of stores."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Retention removes snapshots in batches from a real S3 server, whose responses a proxy changes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 

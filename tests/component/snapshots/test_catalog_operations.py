@@ -1,7 +1,5 @@
 """Verification, copies and pruning with real databases of etcd, a real S3 server, and the real command line."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

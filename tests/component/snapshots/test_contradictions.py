@@ -1,7 +1,5 @@
 """Keys in real databases: states of one history never contradict each other, and those of a split one do."""
 
-from __future__ import annotations
-
 import random
 import shutil
 from itertools import combinations

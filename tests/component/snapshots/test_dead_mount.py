@@ -1,7 +1,5 @@
 """A store on a real mount that never responds, like NFS without its server, next to a store that works."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

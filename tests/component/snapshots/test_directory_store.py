@@ -1,7 +1,5 @@
 """What a directory store adds to the interface: durability, private files, and errors for a full or broken disk."""
 
-from __future__ import annotations
-
 import os
 import stat
 import subprocess

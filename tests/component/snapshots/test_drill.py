@@ -1,7 +1,5 @@
 """Restore drills from the store and the key alone, in every supported line of etcd."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from datetime import UTC, datetime

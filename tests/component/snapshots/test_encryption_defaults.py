@@ -1,7 +1,5 @@
 """No plain data reaches a bucket unless the user asks for that, and no key is on only one machine unnoticed."""
 
-from __future__ import annotations
-
 import os
 import pty
 import shutil

@@ -1,7 +1,5 @@
 """Following the changes of real members through elections, crashes and compactions."""
 
-from __future__ import annotations
-
 import signal
 import threading
 import time

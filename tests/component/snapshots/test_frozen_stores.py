@@ -1,7 +1,5 @@
 """The stores that earlier releases have written are listed, verified, restored and pruned."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

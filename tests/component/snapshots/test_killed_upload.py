@@ -1,7 +1,5 @@
 """An upload killed at every stage: no incomplete object is listed, and the sweep removes the leftovers."""
 
-from __future__ import annotations
-
 import multiprocessing
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Servers that answer differently from Amazon's. A proxy in front of a real one imitates their answers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path

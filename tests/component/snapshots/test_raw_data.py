@@ -1,7 +1,5 @@
 """Reading the data directories of members that no longer run."""
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

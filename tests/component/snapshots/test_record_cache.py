@@ -1,7 +1,5 @@
 """The cache of manifests and marks, with a real S3 server whose requests are counted."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from compression import zstd
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """A real member is reset to an image, passes its last backup, and compacts: backups, checks and retention."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The ways to reach a bucket that the cluster file offers, each tried on a real server."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A failing server or network: temporary faults are retried, wrong data is detected, nothing is left behind."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Memory use during a large upload is bounded, even if the server is slower than the source."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """The S3 settings of the cluster file, verified on the server itself."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable

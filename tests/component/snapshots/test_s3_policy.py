@@ -3,8 +3,6 @@
 Source of the tables: Amazon S3 user guide, "Required permissions for Amazon S3 API operations".
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator

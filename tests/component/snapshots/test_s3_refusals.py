@@ -1,7 +1,5 @@
 """Every way in which a real server refuses a request, and the message for the operator."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

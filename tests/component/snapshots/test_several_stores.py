@@ -1,7 +1,5 @@
 """The commands on a real cluster whose stores are a directory, Azure, and an S3 server that does not work."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -4,8 +4,6 @@ Alice has had all keys. Her access to the stores is not revoked here, to see wha
 share the stores, and run in order.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

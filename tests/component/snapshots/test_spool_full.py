@@ -1,7 +1,5 @@
 """A disk that is too small to buffer a snapshot."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

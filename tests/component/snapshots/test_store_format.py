@@ -1,7 +1,5 @@
 """The page that specifies the store: its commands work, and it names all that is written."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

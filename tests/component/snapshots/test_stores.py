@@ -1,7 +1,5 @@
 """The contract of stores, tested with every kind of store and every server."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Each kind of object in a real store is tampered with; each user of the store stays right, or names the problem."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """Snapshots deleted or overwritten in a locked bucket by a writer: found, never called absent, and recovered."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta

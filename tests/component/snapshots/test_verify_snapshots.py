@@ -1,7 +1,5 @@
 """Stored snapshots of a real member, in a directory and in a bucket, opened by `verify-snapshots`."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys
@@ -89,7 +87,7 @@ class VerificationSite:
         run_outputs = process.stdout.split("===== ")
         codes = [int(text.split("\n", 1)[0]) for text in run_outputs[1:]]
         answers = [text if not number else text.split("\n", 1)[1] for number, text in enumerate(run_outputs[:-1])]
-        reports = [assert_matches_schema("verify-snapshots", answer) if answer else {} for answer in answers]
+        reports: list[Any] = [assert_matches_schema("verify-snapshots", answer) if answer else {} for answer in answers]
         return [*zip(codes, reports, strict=True)]
 
 

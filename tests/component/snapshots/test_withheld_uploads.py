@@ -1,7 +1,5 @@
 """While no store gets new data, restores and repairs run to their end, and destroy no data that has no other copy."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Building the same cluster with a plain Ansible playbook; Ansible is installed next to the cached releases."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -4,8 +4,6 @@
 * ``upload ENDPOINT CA BUCKET FILE``: put a file into a bucket with boto3, eight parts of 8 MiB at a time.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """A cluster with a bucket, and a long history of backups in it, made from copies of a real one."""
 
-from __future__ import annotations
-
 import http.client
 import json
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """The page with the benchmark results. Each benchmark replaces only its own sections, so it can run alone."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Many cluster files, Prefect's server on PostgreSQL and plain workers, with the settings of the shipped units."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """A cluster that loses two of its three members again and again, and is recovered by hand or by etcd-flows."""
 
-from __future__ import annotations
-
 import json
 import sys
 from dataclasses import dataclass

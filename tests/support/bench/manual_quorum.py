@@ -3,8 +3,6 @@
 It keeps no previous data, raises no revisions, and verifies nothing.
 """
 
-from __future__ import annotations
-
 import subprocess
 import time
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 It reuses the members' settings, verifies nothing, and keeps the old data directory next to the new one.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import time

@@ -3,8 +3,6 @@
 On a busy machine, only the CPU seconds are comparable.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import resource

@@ -1,7 +1,5 @@
 """What the members hold, and what has happened to them, while commands are timed."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import sysconfig

@@ -1,7 +1,5 @@
 """A snapshot that is full of values, written by a member without fsync on this machine."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Timing a program as an operator sees it: on a terminal."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import time

@@ -4,8 +4,6 @@ FILE gets one JSON object per line: seconds since the process started, CPU secon
 of the event. Additional ``clock`` events mark the imports and the end of the process.
 """
 
-from __future__ import annotations
-
 import atexit
 import json
 import os

@@ -1,7 +1,5 @@
 """Values that benchmarks fill etcd with."""
 
-from __future__ import annotations
-
 import json
 import os
 

@@ -1,7 +1,5 @@
 """A client that measures for how long a cluster accepts no writes."""
 
-from __future__ import annotations
-
 import ssl
 import time
 from http.client import HTTPSConnection

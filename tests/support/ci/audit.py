@@ -3,8 +3,6 @@
 ``make audit`` is stricter: it also fails if a package could not be looked up.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

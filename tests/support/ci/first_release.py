@@ -1,7 +1,5 @@
 """Earlier releases, taken from this repository's history, to write what later releases must read."""
 
-from __future__ import annotations
-
 import subprocess
 from dataclasses import replace
 from pathlib import Path

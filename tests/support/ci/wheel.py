@@ -1,7 +1,5 @@
 """etcd-flows as users have it: built from a copy of this checkout, and installed as the README says."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

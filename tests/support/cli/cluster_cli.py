@@ -3,8 +3,6 @@
 Results are checked with :meth:`tests.lab.machine.Machine.exec`, never through the product itself.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -4,8 +4,6 @@ Blocks below ``<!-- tested -->`` run anywhere; tests/component/test_packaging.py
 server are below ``<!-- tested by FILE -->``: a test in that file runs them, and checks that it skipped none.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """The fixture that gives end-to-end tests and benchmarks the command line."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 

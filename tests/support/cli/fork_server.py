@@ -8,8 +8,6 @@ The first run of each command uses a new interpreter, so that a missing import i
 ``python -m MODULE`` or has no PREFECT_HOME.
 """
 
-from __future__ import annotations
-
 import array
 import ctypes
 import gc
@@ -275,7 +273,7 @@ class _SettingsReloader(importlib.abc.MetaPathFinder, importlib.abc.Loader):
         if fullname != _SETTINGS:
             return None
         sys.meta_path.remove(self)
-        return importlib.util.spec_from_loader(fullname, self, is_package=True)
+        return ModuleSpec(fullname, self, is_package=True)
 
     def create_module(self, module_spec: ModuleSpec) -> ModuleType:
         """Return the module that is already loaded."""

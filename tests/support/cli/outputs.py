@@ -1,7 +1,5 @@
 """Checks of the command line's output: JSON must match its published schema, and text must fit the terminal."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from functools import cache

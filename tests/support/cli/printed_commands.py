@@ -1,7 +1,5 @@
 """Checks that the command line accepts, unchanged, every command that the product prints during tests."""
 
-from __future__ import annotations
-
 import re
 import threading
 

@@ -1,7 +1,5 @@
 """Running the command line in a new interpreter, and a valid cluster file for it."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

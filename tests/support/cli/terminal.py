@@ -1,7 +1,5 @@
 """Running code on a real pseudo-terminal, and what stays on its screen."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import pty

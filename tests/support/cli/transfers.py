@@ -1,7 +1,5 @@
 """Record the progress that downloads, uploads and copies publish."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Cluster files for tests, and parsing them without touching the disk."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

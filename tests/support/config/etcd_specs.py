@@ -1,7 +1,5 @@
 """Clusters and hosts as the loader would build them, without a cluster file."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal

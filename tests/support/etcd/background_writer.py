@@ -1,7 +1,5 @@
 """A client that writes continuously while a flow works on the cluster."""
 
-from __future__ import annotations
-
 import json
 import ssl
 import time
@@ -30,7 +28,7 @@ def send_request(connection: HTTPSConnection, method: str, body: object) -> dict
         connection.request("POST", f"/v3/{method}", json.dumps(body))
         response = connection.getresponse()
         content = response.read()
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         connection.close()
         return None
     return json.loads(content) if response.status == OK else None

@@ -1,7 +1,5 @@
 """Changes a value in etcd's database without etcd, as a failing disk does."""
 
-from __future__ import annotations
-
 import mmap
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """etcd 3.4 as Debian packages it, unpacked without installing it."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import tempfile

@@ -1,7 +1,5 @@
 """Builds and runs ``go_client.go``, an application that logs in with a password."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

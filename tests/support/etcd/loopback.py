@@ -1,7 +1,5 @@
 """A three-member cluster on loopback, like the demo's, for tests that need neither systemd nor SSH."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

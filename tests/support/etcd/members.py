@@ -1,7 +1,5 @@
 """Real etcd members on loopback, configured with the files that the product renders."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import time
@@ -84,7 +82,7 @@ class Member:
             try:
                 with urllib.request.urlopen(f"{self.host.metrics_url}/health", timeout=1):  # noqa: S310
                     return
-            except (urllib.error.URLError, OSError):
+            except urllib.error.URLError, OSError:
                 time.sleep(0.05)
         raise AssertionError(self.log[-3000:])
 

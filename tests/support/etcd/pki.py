@@ -1,7 +1,5 @@
 """The minimal certificates for etcd on loopback."""
 
-from __future__ import annotations
-
 import datetime
 import ipaddress
 from pathlib import Path

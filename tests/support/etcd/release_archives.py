@@ -1,7 +1,5 @@
 """Small release archives with fake programs, for tests of downloading and unpacking."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import struct

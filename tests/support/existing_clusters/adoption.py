@@ -1,7 +1,5 @@
 """Clusters of other tools on lab hosts, and what must be true before and after adopt-cluster."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Callable, Iterator

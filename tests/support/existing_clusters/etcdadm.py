@@ -4,8 +4,6 @@ File names, variables and their order, subjects, key type, names in the certific
 last release. Its binaries are upstream's.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import ssl
 from collections.abc import Sequence

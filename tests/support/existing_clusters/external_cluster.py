@@ -1,7 +1,5 @@
 """A cluster on lab hosts that another tool has set up, and whose setup no flow may change."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import dataclass
 

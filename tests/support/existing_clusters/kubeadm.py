@@ -3,8 +3,6 @@
 They are those of ``getEtcdCommand`` and ``GetEtcdPodSpec`` in cmd/kubeadm/app/phases/etcd/local.go, Kubernetes 1.34.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """Clusters whose members other tools run as systemd units: each with its own files, settings and certificates."""
 
-from __future__ import annotations
-
 import posixpath
 import shutil
 from collections.abc import Mapping

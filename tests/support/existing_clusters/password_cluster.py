@@ -1,7 +1,5 @@
 """A cluster on lab hosts that was built by hand, with etcd's authentication enabled."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.lab.hosts import LabHost

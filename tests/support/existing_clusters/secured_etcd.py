@@ -1,7 +1,5 @@
 """A single etcd on loopback, with any combination of TLS and passwords, and a shell in which etcdctl reaches it."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A host below a directory of this machine, whose data belongs to a hostile user."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import tempfile

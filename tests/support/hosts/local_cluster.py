@@ -1,7 +1,5 @@
 """Real hosts on this machine on which no etcd runs: enough for locks, facts and files."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path

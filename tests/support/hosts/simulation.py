@@ -4,8 +4,6 @@ Certificates and env files are real; only the disk and the service manager are d
 lab. It covers what the lab is too slow for: an interruption at every step of every plan.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from dataclasses import replace

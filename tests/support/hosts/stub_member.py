@@ -1,7 +1,5 @@
 """A real local host whose member is only a process with etcd's settings, and whose etcdctl is a script."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

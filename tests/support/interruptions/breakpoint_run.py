@@ -12,8 +12,6 @@ At point number N, ``HOST/STEP`` is written to the file ``N.reached`` in the dir
 ``N.go``; other hosts continue. :mod:`tests.support.interruptions.injection` injects a fault in between.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

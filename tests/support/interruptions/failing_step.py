@@ -1,7 +1,5 @@
 """Making one step of a flow fail, in this process."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -3,8 +3,6 @@
 A fault hits the host or the run while a command of the step is running there.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

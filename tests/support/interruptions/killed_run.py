@@ -5,8 +5,6 @@ touches the host, ``done/etcd-01/pki`` just after. HOST may be ``*``. A number N
 phase.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import signal

@@ -5,8 +5,6 @@ that event the file ``FLAG.paused`` is created, and the run continues when the f
 until their next event.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The report of the interruptions that tests have injected. Imports nothing of the product."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path

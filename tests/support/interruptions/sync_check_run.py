@@ -4,8 +4,6 @@
 paths that were not synced. The hosts need real power cuts.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from functools import partial

@@ -1,7 +1,5 @@
 """Key spaces and objects for tests."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Applies a key plan, and kills itself before a chosen batch; for test_restore_keys.py."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

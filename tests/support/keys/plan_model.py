@@ -1,7 +1,5 @@
 """An in-memory etcd for tests of planning and applying key restores."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Changes of keys as an API server would write them, and what ``history`` makes of them."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """One member on loopback with data like that of Kubernetes, its cluster file, and a store."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import time

@@ -1,7 +1,5 @@
 """A Kubernetes API server and its controllers on a test cluster. The programs come from conda-forge."""
 
-from __future__ import annotations
-
 import json
 import ssl
 import subprocess

@@ -1,7 +1,5 @@
 """A real API server on an etcd member of its own, and the commands of etcd-flows for that member."""
 
-from __future__ import annotations
-
 import json
 import re
 import tempfile

@@ -1,7 +1,5 @@
 """The files of a control-plane node at 10.0.0.2, reduced to what etcd-flows reads or changes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The real helm, from conda-forge, and an application that spans several kinds, in and outside its namespace."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from dataclasses import dataclass

@@ -2,8 +2,6 @@
 machine's Python, the installed dependencies and the project's packages, with the same user and home directory.
 """
 
-from __future__ import annotations
-
 import sys
 import sysconfig
 from importlib.metadata import distribution

@@ -1,7 +1,5 @@
 """Applications with Services, owners and CRDs, and the accidents that happen to them."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Callable

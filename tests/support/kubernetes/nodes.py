@@ -1,7 +1,5 @@
 """What has to be true of real kubeadm nodes after a repair."""
 
-from __future__ import annotations
-
 from tests.lab import kubernetes
 from tests.lab.kubernetes import run_kubectl
 from tests.support.existing_clusters.external_cluster import ExternalCluster

@@ -1,7 +1,5 @@
 """Releases of Kubernetes for tests on lab nodes."""
 
-from __future__ import annotations
-
 import pytest
 
 from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS

@@ -1,7 +1,5 @@
 """Services with node ports and cluster IPs, and whether an API server still gives these values to others."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

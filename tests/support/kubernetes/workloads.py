@@ -1,7 +1,5 @@
 """Random contents of a namespace: controllers with their dependents, volumes, and objects that own others."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Iterator

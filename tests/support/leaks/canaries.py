@@ -6,8 +6,6 @@ A test creates one for each place that accepts a secret (:meth:`Canaries.new`), 
 compressed or encrypted data.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import os

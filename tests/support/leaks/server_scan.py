@@ -1,7 +1,5 @@
 """Searching for secrets in the API, the files and the processes of `etcd-flows serve`."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

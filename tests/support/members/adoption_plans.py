@@ -1,7 +1,5 @@
 """A cluster of etcdadm on simulated hosts, and the plan that adopts it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import cache
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The advice as check-cluster gives it, for a state that a test has made up."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 from flows.checks.refusals import CHECKS

@@ -1,7 +1,5 @@
 """Plans of add-member and replace-member for hosts that exist only as facts, and the recovery of a stage."""
 
-from __future__ import annotations
-
 import tempfile
 from datetime import UTC, datetime
 from functools import cache

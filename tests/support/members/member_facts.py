@@ -1,7 +1,5 @@
 """Facts of hosts in each condition that tests use."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cache

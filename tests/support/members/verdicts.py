@@ -1,7 +1,5 @@
 """Verdicts of check-cluster, made from given observations or from real stores."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path

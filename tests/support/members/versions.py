@@ -1,7 +1,5 @@
 """Clusters whose members run given versions of etcd."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from tasks.data.cluster.state import ClusterState

@@ -1,7 +1,5 @@
 """Metric series for which each alert must fire, and when. All other series are those of a healthy cluster."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 FIRST_MEMBER_LABELS = 'job="etcd", cluster="prod-a", instance="etcd-01"'

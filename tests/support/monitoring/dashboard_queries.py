@@ -1,7 +1,5 @@
 """The queries of the shipped dashboards, with variables filled in as Grafana does."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Releases of Grafana for tests: the official one, and one with the same layout around ``grafana_stand_in.go``."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

@@ -3,8 +3,6 @@
 The product installs them as usual. The versions are those of the programs.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import shutil

@@ -1,7 +1,5 @@
 """A cluster on lab hosts, its monitoring host, and the receivers of its alerts."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Monitored clusters, and simulated monitoring hosts on which their plan was applied."""
 
-from __future__ import annotations
-
 from tasks.base.config.cluster import Cluster
 from tasks.operations.monitoring.files import MonitoringInputs
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text

@@ -3,8 +3,6 @@
 Run as a script to fill the cache: ``python -m tests.support.monitoring.programs``.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A cluster on loopback whose members and flow metrics a real Prometheus scrapes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A real Prometheus on loopback."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

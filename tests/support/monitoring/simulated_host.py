@@ -1,7 +1,5 @@
 """A simulated monitoring host: steps change its facts, so that plans can be applied without a host."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Receivers of alerts: a server for webhooks and Slack, and a mail server with STARTTLS and a login."""
 
-from __future__ import annotations
-
 import email
 import email.policy
 import http.server

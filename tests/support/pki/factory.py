@@ -1,7 +1,5 @@
 """Clusters and in-memory host files for tests of certificates."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace

@@ -3,8 +3,6 @@
 The docstring of each example is the caption of its diagram.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

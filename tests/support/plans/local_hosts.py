@@ -1,7 +1,5 @@
 """Hosts that are directories of this machine, and phases that really run on them, under a real lock."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager

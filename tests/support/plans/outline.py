@@ -1,7 +1,5 @@
 """The outline of a plan, as tests compare it."""
 
-from __future__ import annotations
-
 from tasks.machines.plans.model import Phase, Plan
 
 

@@ -1,7 +1,5 @@
 """Debian's Chromium, driven by Playwright, and what people do with it in Prefect's UI."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

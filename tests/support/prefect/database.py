@@ -4,8 +4,6 @@ It is made once for each installed version of Prefect and kept outside of the re
 is started by ``test_prefect_server.py``.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """A cluster of three members on loopback, as the demo has it, and ``etcd-flows serve`` with its UI."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Fixtures that start a real Prefect server. A conftest imports those that its tests use."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from importlib.util import find_spec
 

@@ -1,7 +1,5 @@
 """Finding the names of deployments in pages and in output."""
 
-from __future__ import annotations
-
 import re
 
 from flows.declarations import FLOWS_BY_NAME

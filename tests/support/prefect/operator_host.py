@@ -4,8 +4,6 @@ Hosts can't reach a package index, so the tests' own packages and their Python a
 installed by `pip` from the wheel.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """A temporary PostgreSQL server on loopback, from Debian's or Ubuntu's package."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

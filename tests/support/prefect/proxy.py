@@ -1,7 +1,5 @@
 """The example configuration of docs/operations.md in a real nginx."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import http.client

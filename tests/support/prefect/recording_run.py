@@ -1,7 +1,5 @@
 """A run without Prefect that records its events and artifacts."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """disaster-restore as it is started from Prefect's UI: registered by `deploy`, and run by a real worker."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

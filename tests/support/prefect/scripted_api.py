@@ -1,7 +1,5 @@
 """An HTTP server in place of Prefect's API, for tests that need only a few responses, or a failure of the API."""
 
-from __future__ import annotations
-
 import json
 import os
 import threading

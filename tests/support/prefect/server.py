@@ -1,7 +1,5 @@
 """A real Prefect server on loopback, and queries of its API."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """A webhook that receives Prefect's notifications, and the script that saves its block."""
 
-from __future__ import annotations
-
 import http.server
 import json
 import threading

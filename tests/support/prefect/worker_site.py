@@ -1,7 +1,5 @@
 """Prefect as in a larger installation: a server on PostgreSQL, and several workers."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Facts of three hosts that pass all preflight checks, and a scenario in which tests break some."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any

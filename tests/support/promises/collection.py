@@ -1,7 +1,5 @@
 """Collects on the five promises: does to a cluster what "healthy" says that it would survive."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 The parts are listed on a real cluster, so that a new file, setting or port is included by itself.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 import shlex

@@ -1,7 +1,5 @@
 """A site with a past, for our own clusters and for one of another tool."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.cli.fixtures import MakeProduct

@@ -4,8 +4,6 @@ Collecting on them takes a minute, so faults that the check is silent about shar
 probably be silent about, since it was about the removal of their part, also share a check.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 

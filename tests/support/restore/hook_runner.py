@@ -1,7 +1,5 @@
 """Running a restore hook on this machine."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from tasks.base.config.cluster import RestoreHook

@@ -1,7 +1,5 @@
 """Restores of clusters whose hosts are in given conditions, ready to be planned."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path

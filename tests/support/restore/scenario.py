@@ -1,7 +1,5 @@
 """A cluster on lab hosts with a snapshot and later writes, and what must be true after a restore."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from pathlib import Path

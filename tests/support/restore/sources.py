@@ -1,7 +1,5 @@
 """Snapshots and sources for unit tests of restores."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import datetime
 from pathlib import Path

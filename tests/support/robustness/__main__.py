@@ -3,8 +3,6 @@
 The output of a failed history is kept in ``build/robustness``.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import secrets

@@ -1,7 +1,5 @@
 """A client like Kubernetes: it writes, uses leases and compacts. It records which writes were acknowledged."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import ssl

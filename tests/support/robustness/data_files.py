@@ -3,8 +3,6 @@
 Formats: go.etcd.io/bbolt (``internal/common``), and etcd's ``mvccpb``, ``walpb`` and ``raftpb``.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

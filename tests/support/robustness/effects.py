@@ -1,7 +1,5 @@
 """What a command may change on the hosts and in the store, whatever it reports. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from tests.support.robustness.observations import (

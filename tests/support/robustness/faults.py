@@ -4,8 +4,6 @@ Each function gets the site and the affected hosts. A lasting fault registers a 
 the advice asks for it.
 """
 
-from __future__ import annotations
-
 import shutil
 from datetime import UTC, datetime, timedelta
 from functools import partial

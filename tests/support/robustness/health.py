@@ -1,7 +1,5 @@
 """What must be true of the members when the product calls them healthy. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 

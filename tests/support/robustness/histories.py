@@ -7,8 +7,6 @@ command that the operator is advised to run; ``@0`` is between the advice and th
 Its conditions come first, as in ``large; compactions; partition 3; reset 1 2``; :class:`Condition` lists them.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace

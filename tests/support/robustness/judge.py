@@ -4,8 +4,6 @@ It is pure, and uses no function of the product. It keeps an account of each ack
 last copy, and whether a statement has covered its loss.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """What the judge knows: the client's writes, and the copies of the data at one moment. Nothing here reads a host."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple

@@ -4,8 +4,6 @@ If SIZE is ``large``, every database counts as too large for hashes that are not
 ``--json`` also prints its report as text on stderr, so that the judge gets both forms of the same report.
 """
 
-from __future__ import annotations
-
 import runpy
 import sys
 from collections.abc import Sequence

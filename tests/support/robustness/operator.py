@@ -1,7 +1,5 @@
 """A simulated operator who runs the advised commands, repairs the faults that they name, and chooses at random."""
 
-from __future__ import annotations
-
 import random
 import re
 import shlex

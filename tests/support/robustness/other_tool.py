@@ -3,8 +3,6 @@
 With ``kubelet``, its members have joined one by one, and start again with the member lists of kubeadm's manifests.
 """
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from pathlib import Path

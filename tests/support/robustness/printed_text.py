@@ -3,8 +3,6 @@
 The fields of a report are compared with the truth, so its text is true if it says what they say.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Runs commands and faults on the site, and gives the judge the truth before and after each one."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Runs one history: its events while a client writes, then the advice, then the judge; last, the backups rot."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from tasks.base.config.release import NEWEST_ETCD_VERSIONS

@@ -4,8 +4,6 @@ The comments name the source of each promise: the README, or design rules. The p
 are listed in design.md#robustness.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 

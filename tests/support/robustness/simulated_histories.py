@@ -1,7 +1,5 @@
 """Histories of an honest product in a simulation, for the tests of the judge. Their arguments sabotage it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Hosts and a store that exist only as observations, so that a test can act the part of a product for the judge."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace

@@ -3,8 +3,6 @@
 The cluster is bootstrapped once. Before each history, everything is reset to images of that moment.
 """
 
-from __future__ import annotations
-
 import hashlib
 import shlex
 import shutil

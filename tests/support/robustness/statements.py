@@ -1,7 +1,5 @@
 """Compares what one plan or report says about data with the truth. Pure; it reads ``--json``."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Fixtures that give a real S3 server. A conftest imports those that its tests use."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

@@ -3,8 +3,6 @@
 Needs apt and dpkg-deb, but no root. Run as a script to fill the cache: ``python -m tests.support.s3.packages``.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import sys

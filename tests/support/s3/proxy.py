@@ -4,8 +4,6 @@ It speaks plain HTTP on loopback, and forwards other requests byte for byte. Sig
 header is the one that the client signed. :attr:`FaultProxy.requests` records all requests.
 """
 
-from __future__ import annotations
-
 import http.client
 import socket
 import threading

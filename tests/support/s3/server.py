@@ -3,8 +3,6 @@
 It runs as the current user, from unpacked packages. It starts in 1.5 seconds.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil

@@ -1,7 +1,5 @@
 """Running a backup of real members into stores, without a flow."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A cluster with a CA, and its recovery bundle."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path

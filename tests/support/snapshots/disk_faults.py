@@ -1,7 +1,5 @@
 """A failing disk below a directory store."""
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

@@ -1,7 +1,5 @@
 """A machine with a cluster file and two stores, and encrypted backups with bundles in them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
 from hashlib import sha256

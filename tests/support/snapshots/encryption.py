@@ -1,7 +1,5 @@
 """Fixed age keys, the codecs that use them, and encrypting whole byte strings."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import pyrage

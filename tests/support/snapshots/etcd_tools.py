@@ -1,7 +1,5 @@
 """Creating and inspecting snapshot files with real etcd programs."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

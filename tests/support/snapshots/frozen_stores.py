@@ -1,7 +1,5 @@
 """The stores that earlier releases have written; see ``tests/frozen_stores/README.md``."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ like, and prints those on which a reader has raised a foreign error, or has exce
 processor time and the memory of that process, so a busy machine does not matter.
 """
 
-from __future__ import annotations
-
 import random
 import resource
 import signal
@@ -234,7 +232,7 @@ def _run_readers(database: Path, log_path: Path) -> Iterator[str]:
         try:
             with suppress(EtcdFlowsError):
                 read()
-        except (Exception, OutOfTime):  # noqa: BLE001 - these are the result
+        except Exception, OutOfTime:  # noqa: BLE001 - these are the result
             yield traceback.format_exc(limit=-3)
         finally:
             signal.setitimer(signal.ITIMER_PROF, 0)

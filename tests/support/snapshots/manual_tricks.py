@@ -1,7 +1,5 @@
 """What people try with stock etcd on a data directory that it does not start on."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Callable, Iterator, Mapping

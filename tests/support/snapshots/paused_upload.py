@@ -1,7 +1,5 @@
 """Uploads a snapshot to a store, and pauses at every stage until the test continues it; for test_killed_upload.py."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Encodes protobuf by field numbers: independently of the product, and also messages that no schema allows."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 

@@ -1,7 +1,5 @@
 """Applying single steps of a plan of retention."""
 
-from __future__ import annotations
-
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.machines.plans.model import Step
 from tasks.operations.backup.snapshot_removal import prune_store

@@ -1,7 +1,5 @@
 """Data directories and snapshots that a real etcd has written, with everything that is true about them."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import tempfile

@@ -3,8 +3,6 @@
 ``python -m tests.support.snapshots.salvage_trials`` prints the table in docs/sizes.md.
 """
 
-from __future__ import annotations
-
 import random
 import shutil
 import sys

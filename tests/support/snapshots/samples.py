@@ -1,7 +1,5 @@
 """Sample manifests, clusters, member statuses and inspection results for tests of snapshots."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -64,7 +62,8 @@ def sample_manifest(**changes: Any) -> Manifest:
 
 def sample_settings(**changes: Any) -> SnapshotSettings:
     """Return snapshot settings without schedule and stores; ``encryption`` and ``signing`` are those sections."""
-    return SnapshotSettings(**{"schedule": None, "verify_schedule": None, **changes})
+    fields: dict[str, Any] = {"schedule": None, "verify_schedule": None, **changes}
+    return SnapshotSettings(**fields)
 
 
 def sample_cluster(state_dir: Path, **snapshots: Any) -> Cluster:

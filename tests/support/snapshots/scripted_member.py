@@ -1,7 +1,5 @@
 """A member whose changes and clock a test controls, for tests of continuous backups."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

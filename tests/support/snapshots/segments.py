@@ -1,7 +1,5 @@
 """Change segments and base snapshots in a directory store."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Any

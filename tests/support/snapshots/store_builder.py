@@ -1,7 +1,5 @@
 """Fake snapshots with valid trailers and signed manifests, in real stores."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Snapshot streams, the codecs to encode them with, and an in-memory upload."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import json

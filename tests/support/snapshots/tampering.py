@@ -1,7 +1,5 @@
 """What someone with access to a directory store can do to any of its objects, whatever its kind."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from datetime import datetime, timedelta

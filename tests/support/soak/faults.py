@@ -1,7 +1,5 @@
 """The faults of the soak, each with what the documentation promises for it."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -3,8 +3,6 @@
 Each function yields what is wrong, so that a soak of hours goes on after its first finding.
 """
 
-from __future__ import annotations
-
 import re
 import tempfile
 import time

@@ -1,7 +1,5 @@
 """What the service uses as time goes by: memory, open files, files, objects, and Prefect's database."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """What is soaked: two clusters with encrypted, continuous backups in two stores, two workers, and a person on call."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A client like Kubernetes: it writes, uses leases and compacts. It notes states that backups have to restore."""
 
-from __future__ import annotations
-
 import random
 import ssl
 import time

@@ -1,7 +1,5 @@
 """OpenSSH's client with a home directory of its own: its configuration, keys, agent and certificates."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

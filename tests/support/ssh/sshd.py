@@ -1,7 +1,5 @@
 """A real sshd on loopback with its own keys, run as the current user."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import functools

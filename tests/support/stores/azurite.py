@@ -1,7 +1,5 @@
 """Azurite, Microsoft's emulator of Azure Storage, from npm. To fill the cache: ``python -m`` this module."""
 
-from __future__ import annotations
-
 import base64
 import os
 import secrets

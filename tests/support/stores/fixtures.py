@@ -1,7 +1,5 @@
 """Fixtures that give a store of any kind. A conftest imports those that its tests use."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from functools import cache

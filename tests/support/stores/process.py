@@ -1,7 +1,5 @@
 """Running a server for the duration of a block."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Self-hosted S3 servers from conda-forge, each on loopback with plain HTTP."""
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import Callable, Iterator, Mapping

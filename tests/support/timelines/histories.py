@@ -1,7 +1,5 @@
 """A model cluster that tracks the writes in each snapshot, as the reference for tests of the inventory."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager

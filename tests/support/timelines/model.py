@@ -15,8 +15,6 @@ It checks, for every order of events within the budget (see :attr:`State.budget`
 Revisions are sets of writes here, as bits; later writes have higher bits.
 """
 
-from __future__ import annotations
-
 import functools
 import sys
 import time

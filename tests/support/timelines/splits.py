@@ -1,7 +1,5 @@
 """Splits the history of a cluster on real hosts, and reads what its members and snapshots have."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import shlex

@@ -1,7 +1,5 @@
 """What the adoption of another tool's cluster refuses, and what keeps all other flows away from that cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta

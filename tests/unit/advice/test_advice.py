@@ -1,7 +1,5 @@
 """The advice for each situation, and that the advised command accepts that situation."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The next step if etcd is healthy, by the states of the API servers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

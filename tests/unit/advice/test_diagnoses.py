@@ -1,7 +1,5 @@
 """Each row of the table of diagnoses is reached by a state, and says which commands its advice runs."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """No command is advised as if it would work while a check blocks it, or right after it has failed."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from dataclasses import replace

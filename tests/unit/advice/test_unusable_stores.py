@@ -1,7 +1,5 @@
 """A store that can't be read is reported once, with the remedy of its own error."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

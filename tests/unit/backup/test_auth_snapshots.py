@@ -1,7 +1,5 @@
 """Changes of users, roles and the authentication setting lead to snapshots, which retention keeps."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Runs of a continuous backup with real stores, a scripted member, and a clock that only advances by waiting."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

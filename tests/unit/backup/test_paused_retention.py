@@ -1,7 +1,5 @@
 """A store that gets no new backups loses none of its old ones."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Plain changes that have waited on this machine reach a bucket only as the cluster file allows now."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,13 +1,11 @@
 """The phases of a backup, and the state after each of them has failed. The stores are real; only etcd is missing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -37,7 +35,6 @@ from tests.support.prefect.recording_run import RecordingRun
 from tests.support.snapshots.samples import DATABASE_CONTENTS, FACTS, make_reachable_members, member_status
 from tests.support.snapshots.store_builder import add_stored_snapshot, fake_database
 
-T = TypeVar("T")
 KEEP_TWO = RetentionSettings(last=2, hourly=0, daily=0, weekly=0, monthly=0, min_verified=1)
 
 
@@ -107,7 +104,7 @@ class GraphRecordingRun(RecordingRun):
         super().__init__()
         self.succeeded_by_label: dict[str, bool] = {}
 
-    def _recorded(self, call: TaskCall[T]) -> TaskCall[T]:
+    def _recorded[T](self, call: TaskCall[T]) -> TaskCall[T]:
         def work() -> T:
             self.succeeded_by_label[call.label] = False
             result = call.function()
@@ -116,10 +113,10 @@ class GraphRecordingRun(RecordingRun):
 
         return replace(call, function=work)
 
-    def submit_node(self, call: TaskCall[T]) -> Any:
+    def submit_node[T](self, call: TaskCall[T]) -> Any:
         return super().submit_node(self._recorded(call))
 
-    def run_node(self, call: TaskCall[T]) -> T:
+    def run_node[T](self, call: TaskCall[T]) -> T:
         return super().run_node(self._recorded(call))
 
     @property

@@ -1,7 +1,5 @@
 """A time is exact only if the recorder is known to have been up to date then."""
 
-from __future__ import annotations
-
 import json
 import random
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Stores that take no changes for a while, or lose their run: no gap is left in any of them."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Which stored backups verify-snapshots reads, what it records, and how the operator ends its warnings."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Iterator

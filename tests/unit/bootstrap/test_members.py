@@ -1,7 +1,5 @@
 """Bootstrap plans for a cluster whose members are down, have moved, or are full."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext

@@ -1,7 +1,5 @@
 """Plans for hosts with a web proxy, with a read-only /usr/local, and with the files of another release."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

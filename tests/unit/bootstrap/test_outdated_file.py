@@ -1,7 +1,5 @@
 """An outdated cluster file does not undo changes of the settings without a confirmation, or a plan that names them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

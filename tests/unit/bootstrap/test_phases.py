@@ -1,7 +1,5 @@
 """The exact phases of a bootstrap."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """bootstrap-cluster's plan: what it does on bare hosts, that it converges after any interruption, what it refuses."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Callable

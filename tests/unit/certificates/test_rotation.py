@@ -1,7 +1,5 @@
 """rotate-ca: the phases of each stage, and when it is refused; the same for renew-certificates."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """The record of applications' certificates, and when they are reported."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What check-cluster advises about databases."""
 
-from __future__ import annotations
-
 import json
 import time
 from dataclasses import replace

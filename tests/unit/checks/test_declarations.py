@@ -1,7 +1,5 @@
 """What follows from the declaration of a check."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Members are judged the same whoever manages them; remedies name only commands that the cluster supports."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any

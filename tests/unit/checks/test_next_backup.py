@@ -1,7 +1,5 @@
 """A store that is full, or has refused a backup, breaks the promise of backups."""
 
-from __future__ import annotations
-
 import shutil
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What check-cluster concludes from the stores about a restore."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta

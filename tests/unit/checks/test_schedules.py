@@ -1,7 +1,5 @@
 """When check-cluster runs."""
 
-from __future__ import annotations
-
 from deployments.server.specs import Placement, build_deployment_specs
 from tests.support.config import etcd_specs as specs
 

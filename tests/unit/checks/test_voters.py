@@ -1,7 +1,5 @@
 """Raft's voters compared with the member list, and the advice if they differ."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

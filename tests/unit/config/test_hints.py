@@ -3,8 +3,6 @@
 A hint has in backticks what to write: a value for the key, or ``KEY: VALUE`` for a key next to or above it.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 import re

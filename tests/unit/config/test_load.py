@@ -1,7 +1,5 @@
 """Loading a valid cluster file: defaults, paths, environment variables and YAML features."""
 
-from __future__ import annotations
-
 import pickle
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The monitoring section: where metrics are shown, and what is refused."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.config.cluster_files import (

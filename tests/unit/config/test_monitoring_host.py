@@ -1,7 +1,5 @@
 """The monitoring host and its receivers in the cluster file."""
 
-from __future__ import annotations
-
 import pytest
 
 from tasks.base.config.cluster import MonitoringHost

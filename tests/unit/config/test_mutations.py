@@ -1,7 +1,5 @@
 """Damaged files: always a cluster or a clear refusal, never a traceback, never a secret on the screen."""
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The sections restore and drill: where hooks run and drills restore, and what is refused."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.config.cluster_files import MINIMAL, cluster_file_problems, load_cluster_text

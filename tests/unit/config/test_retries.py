@@ -1,7 +1,5 @@
 """Which temporary errors are waited for, and for how long."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """The JSON schema of the cluster file agrees with the loader."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

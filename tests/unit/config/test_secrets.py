@@ -1,7 +1,5 @@
 """Secrets are read from their references, and never appear in text or errors."""
 
-from __future__ import annotations
-
 import copy
 import json
 import os

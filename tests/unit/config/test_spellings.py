@@ -1,7 +1,5 @@
 """What people type is understood; a spelling with two meanings is refused."""
 
-from __future__ import annotations
-
 import random
 from datetime import UTC, datetime, timedelta
 from itertools import islice

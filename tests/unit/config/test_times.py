@@ -1,7 +1,5 @@
 """A typed time gives the moment that was meant, or is refused; on machines east and west of UTC."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Which cluster files are refused or cause warnings, and with which messages."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

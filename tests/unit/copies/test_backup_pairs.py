@@ -1,7 +1,5 @@
 """Which backups of a real store have to be compared by their keys, and what retention keeps for that."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -32,8 +30,14 @@ def add_backups(store: DirectoryStore, *changes: dict[str, Any]) -> list[Manifes
     """One each hour, with the revisions 100, 200, and so on."""
     manifests = []
     for number, own_fields in enumerate(changes, 1):
-        fields = {"revision_min": 100 * number, "revision_max": 100 * number, "keys": 1, "is_comparable": True}
-        manifests.append(add_stored_snapshot(store, NOW - timedelta(hours=10 - number), **(fields | own_fields)))
+        fields: dict[str, Any] = {
+            "revision_min": 100 * number,
+            "revision_max": 100 * number,
+            "keys": 1,
+            "is_comparable": True,
+            **own_fields,
+        }
+        manifests.append(add_stored_snapshot(store, NOW - timedelta(hours=10 - number), **fields))
     return manifests
 
 

@@ -1,7 +1,5 @@
 """Up to which revision two copies have the same history."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The one comparison of two copies, rule by rule; and what each of its results is enough for."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

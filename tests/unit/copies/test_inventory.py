@@ -1,7 +1,5 @@
 """Which copies of the data count: examples, and random histories in which the writes of each snapshot are known."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from datetime import timedelta

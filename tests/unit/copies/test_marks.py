@@ -1,7 +1,5 @@
 """What a mark in a real store covers, and what ends it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What is said about the copies whose writes a cluster lacks, or may lack."""
 
-from __future__ import annotations
-
 import pytest
 
 from tasks.data.copies.data_copy import DataCopy

@@ -1,7 +1,5 @@
 """What retention keeps for unfinished restores."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What the heads of a real store mean for ``latest`` and retention, and when a loss of keys is reported."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any

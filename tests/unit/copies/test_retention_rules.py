@@ -1,7 +1,5 @@
 """Retention: what it must never do, whatever the settings and the store's content; and what the rules mean."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise

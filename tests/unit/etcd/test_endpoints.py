@@ -1,7 +1,5 @@
 """The advice for a cluster that is reached only through its endpoints."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What members measure, and when that contradicts the settings."""
 
-from __future__ import annotations
-
 import pytest
 
 from tasks.base.findings import Finding

@@ -1,7 +1,5 @@
 """A backup without a quorum asks all members on their hosts, but does not wait long for those that are stopped."""
 
-from __future__ import annotations
-
 from unittest.mock import MagicMock
 
 import pytest

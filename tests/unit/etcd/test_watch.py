@@ -1,7 +1,5 @@
 """Buffering the changes that a member sends."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from threading import Event

@@ -1,7 +1,5 @@
 """What the person who approves a restore sees. The files are updated like those of the terminal's screens."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime
 

@@ -1,7 +1,5 @@
 """The plan that was shown is the plan that is applied."""
 
-from __future__ import annotations
-
 from flows.runtime.apply import needs_consent
 from tasks.machines.install.removal import RemoveMemberFiles, StopMember
 from tasks.machines.plans.model import Plan, Step, make_plan

@@ -1,7 +1,5 @@
 """What a deployment's run may do if it starts late, or is retried."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

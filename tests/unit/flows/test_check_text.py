@@ -1,7 +1,5 @@
 """What check-cluster prints: what is wrong first, and one piece of advice."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

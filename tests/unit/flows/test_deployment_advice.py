@@ -1,7 +1,5 @@
 """In Prefect's UI, advice names deployments instead of commands with a path on the worker."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Invalid options are refused before any host is contacted; the addresses here are unreachable."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from pkgutil import resolve_name
 

@@ -1,7 +1,5 @@
 """Events: each is declared, documented and really sent; those about failures have messages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Flows that change members and the monitoring host, on real local hosts of which some can't be locked."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Each fault opens an incident, and each notification reads only fields that its event has."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Reports of a run while Prefect's API fails. Component tests cover that runs continue without a real server."""
 
-from __future__ import annotations
-
 import http.server
 import json
 import threading
@@ -57,7 +55,11 @@ def api(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeApi]:
     fake_api = FakeApi()
     threading.Thread(target=fake_api.serve_forever, daemon=True).start()
     url = f"http://127.0.0.1:{fake_api.server_address[1]}/api"
-    settings = {PREFECT_API_URL: url, PREFECT_CLIENT_MAX_RETRIES: 0, PREFECT_CLIENT_CSRF_SUPPORT_ENABLED: False}
+    settings: dict[Any, object] = {
+        PREFECT_API_URL: url,
+        PREFECT_CLIENT_MAX_RETRIES: 0,
+        PREFECT_CLIENT_CSRF_SUPPORT_ENABLED: False,
+    }
     with temporary_settings(settings):
         yield fake_api
     fake_api.shutdown()

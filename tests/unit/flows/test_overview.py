@@ -1,7 +1,5 @@
 """The overview page."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import get_args
 

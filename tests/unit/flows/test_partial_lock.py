@@ -1,7 +1,5 @@
 """On which hosts the lock is taken while a host is broken: its root disk is read-only or full, but etcd may serve."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from contextvars import Context
 from dataclasses import replace

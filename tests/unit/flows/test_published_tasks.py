@@ -1,7 +1,5 @@
 """What `flows.prefect_tasks` offers to users' own flows."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """restore-keys: where it reads a revision from, when it stores one, and that it never fills the database."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Run names and safety overrides, which every flow derives from its options."""
 
-from __future__ import annotations
-
 import pytest
 
 from flows.declarations.backups import DisasterRestore, RestoreKeys, SnapshotBackup

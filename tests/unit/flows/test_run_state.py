@@ -1,7 +1,5 @@
 """The final message of a run in Prefect's UI, which joins all lines."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 from uuid import uuid4

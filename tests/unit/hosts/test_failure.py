@@ -1,7 +1,5 @@
 """Finding the log line that explains why a service does not run."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Reading what the fact script prints, without a host."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Callable
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """A host that starts with similar data must not end up with that data instead of the file."""
 
-from __future__ import annotations
-
 import hashlib
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path

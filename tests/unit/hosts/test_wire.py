@@ -1,7 +1,5 @@
 """The command line and what standard input carries, run by real shells without any host."""
 
-from __future__ import annotations
-
 import io
 import os
 import shutil

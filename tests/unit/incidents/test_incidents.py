@@ -1,7 +1,5 @@
 """Each fault is reported once, and so is its end."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta

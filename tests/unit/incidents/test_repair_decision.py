@@ -1,7 +1,5 @@
 """The service repairs one member whose data was seen to be lost, and nothing else."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """When the watcher starts a check."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

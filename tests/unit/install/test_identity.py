@@ -1,7 +1,5 @@
 """Detecting whether two hosts are the same machine."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from tasks.machines.install.identity import same_machine_errors

@@ -1,7 +1,5 @@
 """Which allocated values are conflicts, and what happens if one arises during a run."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import replace

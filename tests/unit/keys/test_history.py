@@ -1,7 +1,5 @@
 """All versions of keys, wherever they are stored, and the ranges of them that can be undone."""
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Each incident gets one command, which undoes all of it and nothing that others have changed."""
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import replace
 

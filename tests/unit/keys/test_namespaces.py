@@ -1,7 +1,5 @@
 """A namespace is restored last, with its volumes; objects are never restored without it."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Plans of key restores: their decisions, saving and loading them, and the result of applying them."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

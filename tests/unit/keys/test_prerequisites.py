@@ -1,7 +1,5 @@
 """A plan writes only objects that Kubernetes keeps and can serve; it adds, leaves out or refuses for that."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """What Kubernetes itself writes neither becomes part of an undo, nor makes it fail."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

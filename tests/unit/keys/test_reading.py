@@ -1,7 +1,5 @@
 """Reading, merging and counting keys give the same results as dictionaries, for any keys."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Resources are named as with kubectl, and an unknown name is refused."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Restored keys never make Kubernetes delete a disk."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What the new nodes of a lost control plane get. That it works is tested in ``test_kubeadm_total_loss.py``."""
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import replace
 from typing import Any

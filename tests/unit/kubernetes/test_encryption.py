@@ -1,7 +1,5 @@
 """Which values an API server can read. That these are its real formats is tested in ``test_kubeadm_api.py``."""
 
-from __future__ import annotations
-
 import base64
 from dataclasses import replace
 

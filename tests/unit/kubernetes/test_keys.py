@@ -1,7 +1,5 @@
 """Parsing the keys and values of Kubernetes; unknown ones are never mistaken for objects."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

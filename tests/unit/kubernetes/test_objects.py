@@ -1,7 +1,5 @@
 """Values are shown as Kubernetes objects, and changes as fields. tests/component/keys compares with an API server."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

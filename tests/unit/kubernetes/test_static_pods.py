@@ -1,7 +1,5 @@
 """What the kubelet runs, according to the files in its directory, and which of that is refused."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

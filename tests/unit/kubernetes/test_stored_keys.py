@@ -1,7 +1,5 @@
 """Which backup's keys of Kubernetes are used for a snapshot."""
 
-from __future__ import annotations
-
 import base64
 from contextlib import nullcontext
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Which admission webhooks keep a new node from registering."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Plans of maintain-cluster: defragmentation, and a full cluster that accepts writes again while a host is down."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What the executor does with a full database if the history of all keys can't be stored."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """prune-data-dirs removes no directory that is in use or may be the only copy of its data."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from dataclasses import replace

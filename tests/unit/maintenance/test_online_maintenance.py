@@ -1,7 +1,5 @@
 """The plans of maintain-cluster for members that another tool manages, and their failures."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import MagicMock

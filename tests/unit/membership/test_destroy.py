@@ -1,7 +1,5 @@
 """The phases of destroy-cluster and its report. For adopted clusters, see :mod:`tests.unit.adoption.test_adoption`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The phases of add-member and replace-member, and when they stop waiting for a learner."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Whether a member may be removed, and the phases of remove-member."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

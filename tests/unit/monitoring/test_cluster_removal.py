@@ -1,7 +1,5 @@
 """Removing clusters from a simulated monitoring host."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Grafana's dashboards: the shipped files match their generator, and each panel has a description."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

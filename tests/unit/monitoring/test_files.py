@@ -1,7 +1,5 @@
 """``etcd-flows monitoring``: the files for your own Prometheus."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

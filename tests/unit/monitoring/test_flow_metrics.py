@@ -1,7 +1,5 @@
 """The metrics that flows publish: how they are derived from catalogs, facts and outcomes, and written to a file."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re

@@ -1,7 +1,5 @@
 """Grafana on the monitoring host: its release, its password, when it is removed, and its URL."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

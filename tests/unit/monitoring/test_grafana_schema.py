@@ -1,7 +1,5 @@
 """Our dashboards match the JSON Schema of Grafana's own types, including the options of each kind of panel."""
 
-from __future__ import annotations
-
 import copy
 import json
 from collections.abc import Callable

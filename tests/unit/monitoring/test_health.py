@@ -1,7 +1,5 @@
 """Evaluating the responses of a member's health endpoints."""
 
-from __future__ import annotations
-
 import pytest
 
 from flows.reports.common import PlanModel

@@ -1,7 +1,5 @@
 """Enabling the metrics of running members, on simulated hosts."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Literal

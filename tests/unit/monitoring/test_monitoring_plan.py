@@ -1,7 +1,5 @@
 """The plan of enable-monitoring, on a simulated host."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from dataclasses import replace

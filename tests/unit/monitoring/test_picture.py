@@ -1,7 +1,5 @@
 """The picture in the README can be drawn from any data of a Prometheus."""
 
-from __future__ import annotations
-
 import xml.etree.ElementTree as Xml
 from collections.abc import Mapping
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Slow steps are reported while they run."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

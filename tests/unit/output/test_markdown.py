@@ -1,7 +1,5 @@
 """Whatever a block contains, a Markdown parser shows the same text, and no markup that the block does not have."""
 
-from __future__ import annotations
-
 import html
 import re
 

@@ -1,7 +1,5 @@
 """A plan as text, as Markdown and as JSON."""
 
-from __future__ import annotations
-
 from flows.reports.common import PlanModel, PlannedReport
 from tasks.base.output.markdown import format_markdown
 from tasks.base.output.plain import format_plain

@@ -1,7 +1,5 @@
 """A run shows one line per phase, news and warnings; steps and bookkeeping only on request."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import suppress
 

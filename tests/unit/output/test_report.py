@@ -1,7 +1,5 @@
 """A report is its JSON and its schema, and renders to plain text and Markdown."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Plans, diagnoses and reports are the product's own, for simulated hosts; the pha
 of wording, run this file with ``UPDATE_SCREENS=1``, and read the diff.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import replace

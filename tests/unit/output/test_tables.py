@@ -1,7 +1,5 @@
 """Names of keys are harmless in Markdown, and names of hosts are folded."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """A real terminal gets colours, fitted text and progress bars; a pipe gets plain lines. Commands can be pasted."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

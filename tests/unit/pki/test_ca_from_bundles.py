@@ -1,7 +1,5 @@
 """After a total loss, the CA is recovered from an intact bundle; and check-cluster says only what a bundle shows."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Sequence
 from pathlib import Path

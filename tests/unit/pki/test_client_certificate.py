@@ -1,7 +1,5 @@
 """Certificates for applications, from the command line."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any

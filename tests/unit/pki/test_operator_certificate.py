@@ -1,7 +1,5 @@
 """The operator's client certificate, which runs issue automatically."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tasks.base.output.progress import ProgressEvent, subscribe_to_progress

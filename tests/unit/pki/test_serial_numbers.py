@@ -1,7 +1,5 @@
 """Certificates whose serial number is not positive, such as etcdadm's CA, which ``cryptography`` is going to refuse."""
 
-from __future__ import annotations
-
 import hashlib
 import ssl
 import subprocess

@@ -1,7 +1,5 @@
 """Under the lock, a plan is computed again, and compared with the one that was shown."""
 
-from __future__ import annotations
-
 from itertools import takewhile
 
 import pytest

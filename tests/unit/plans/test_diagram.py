@@ -1,7 +1,5 @@
 """A plan as a Mermaid flowchart."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from tasks.machines.plans.diagram import format_mermaid

@@ -1,7 +1,5 @@
 """The executor, with phases that run scripts under a real lock."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """A plan's digest stands for everything that it would do: an approval must not fit another plan."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 import pytest

@@ -1,16 +1,11 @@
 """Only the tasks that the flow starts are nodes of its graph."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
-from typing import TypeVar
 
 import pytest
 
 from tasks.base.run import Pending, Run, TaskCall, task
 from tasks.errors import CommandFailed
-
-T = TypeVar("T")
 
 
 class GraphRun(Run):
@@ -20,11 +15,11 @@ class GraphRun(Run):
         super().__init__()
         self.nodes = list[str]()
 
-    def submit_node(self, call: TaskCall[T]) -> Pending[T]:
+    def submit_node[T](self, call: TaskCall[T]) -> Pending[T]:
         self.nodes.append(call.label)
         return super().submit_node(call)
 
-    def run_node(self, call: TaskCall[T]) -> T:
+    def run_node[T](self, call: TaskCall[T]) -> T:
         self.nodes.append(call.label)
         return super().run_node(call)
 

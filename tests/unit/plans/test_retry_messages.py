@@ -1,7 +1,5 @@
 """What the log says about retries and failures."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Every preflight check, with suitable hosts, faulty hosts, and unknown facts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Which ports the rules of firewalld and ufw open, and the commands that open the others."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Parsing the output of the preflight's scripts."""
 
-from __future__ import annotations
-
 import base64
 import socket
 import subprocess

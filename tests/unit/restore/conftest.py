@@ -1,7 +1,5 @@
 """A cluster with two stores, for the tests of restores."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What a restore does to users, roles and the authentication setting, and what shows their previous status."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Each reason not to restore, and the option that overrides it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
@@ -244,7 +242,7 @@ def check_repeated_request(
 ) -> None:
     """Check a request for a snapshot with these contents, if the members report this about authentication."""
     state = make_restored_state("runs runs runs", FROM_SNAPSHOT)
-    views = {name: replace(member_view, **{"auth_revision": 7} | view) for name, member_view in state.views.items()}
+    views = {name: replace(replace(member_view, auth_revision=7), **view) for name, member_view in state.views.items()}
     timeline = replace(CURRENT_TIMELINE, revoked_ttl=REVOKED_TTL_BY_LEASE_OPTION[first_leases])
     database = DatabaseContents(100, 100, 0, 20, (), (), False, (), (), "3.6", 1, 1, (), auth_revision=7)
     source = replace(make_fetched_source(), contents=replace(database, **contents))

@@ -1,7 +1,5 @@
 """What a snapshot contains besides keys: what refuses a restore, and how its file is prepared."""
 
-from __future__ import annotations
-
 import struct
 from dataclasses import replace
 from pathlib import Path
@@ -106,7 +104,8 @@ def test_the_notes_say_what_kubernetes_needs_before_the_restore(contents: dict[s
         map(
             str,
             snapshot_contents_notes(
-                make_cluster(), make_restored_data(make_cluster(), contents=replace(FULL, **{"leases": ()} | contents))
+                make_cluster(),
+                make_restored_data(make_cluster(), contents=replace(replace(FULL, leases=()), **contents)),
             ),
         )
     )
@@ -208,7 +207,7 @@ def test_the_plan_says_if_the_login_differs_from_the_snapshot(
     users: dict[str, Any], password: str, expected_note: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("ETCD_PASSWORD", password)
-    root = {"users": ("root",), "root_users": ("root",), "password_users": (OLD_ROOT,)}
+    root: dict[str, Any] = {"users": ("root",), "root_users": ("root",), "password_users": (OLD_ROOT,)}
     contents = replace(FULL, leases=(), **ON | root | users)
     cluster = replace(make_cluster(), client_login=LOGIN)
     _, *notes = snapshot_contents_notes(cluster, make_restored_data(cluster, contents=contents))
@@ -240,7 +239,8 @@ def test_a_lost_host_does_not_get_back_the_access_that_was_taken_away(
     users: tuple[str, ...], added: tuple[str, ...]
 ) -> None:
     """Deleting its user is the only way to lock out a stolen certificate. It rejoins with replace-member."""
-    contents = replace(FULL, **ON | {"users": users, "root_users": users})
+    contents = replace(FULL, **ON)
+    contents = replace(contents, users=users, root_users=users)
     assert plan_database_changes(contents, 0, NAMES[:2]).admins == added
 
 

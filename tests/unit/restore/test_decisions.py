@@ -1,7 +1,5 @@
 """The decisions before any member stops (the revision bump, and which sources are accepted), and the verification."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """What the plan of a restore says about the users of ``clients``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """``latest`` never silently skips newer data that this machine can't read."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

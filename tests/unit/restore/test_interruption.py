@@ -1,7 +1,5 @@
 """An interrupted restore says that the cluster is down only if that is known."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 from typing import Any

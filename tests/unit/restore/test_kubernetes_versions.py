@@ -1,7 +1,5 @@
 """What the plan of a restore says about the versions of Kubernetes; ``test_kubeadm_total_loss.py`` follows it."""
 
-from __future__ import annotations
-
 import pytest
 
 from tasks.operations.restore.notes import describe_version_difference

@@ -1,7 +1,5 @@
 """Which end of a log may be applied to the restored data."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """What a restore says that it loses."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

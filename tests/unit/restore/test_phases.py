@@ -1,7 +1,5 @@
 """The stages and phases of a restore: exactly, for typical clusters, and as properties, for all conditions of hosts."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """What a restore reports, as text and as Markdown."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

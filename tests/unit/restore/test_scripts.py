@@ -1,7 +1,5 @@
 """Shell functions of the restore's scripts, run by sh."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

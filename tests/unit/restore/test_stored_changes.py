@@ -1,7 +1,5 @@
 """Which stored changes a restore adds to a snapshot, and what it does if it can't."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """A restore of a member's data: where the hosts get it, when it is stored, and who is not asked."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from unittest.mock import Mock
 

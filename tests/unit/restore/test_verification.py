@@ -1,7 +1,5 @@
 """The checks around a restore's commit."""
 
-from __future__ import annotations
-
 import getpass
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """The operations for users' own flows take a member down only if the cluster can do without it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """The bounded queue between the threads of the pipeline."""
 
-from __future__ import annotations
-
 import threading
 import time
 

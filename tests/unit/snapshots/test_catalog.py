@@ -1,7 +1,5 @@
 """The catalog and its marks: which snapshots are valid, and how a selector finds one."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from pathlib import Path
 from typing import Any

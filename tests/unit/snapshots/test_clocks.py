@@ -1,7 +1,5 @@
 """Which state is the latest while a clock was wrong."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from unittest.mock import Mock

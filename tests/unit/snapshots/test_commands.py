@@ -1,7 +1,5 @@
 """The commands of ``etcd-flows snapshots``, with real stores and without Prefect."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A stored snapshot is fetched completely, or no file is written."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import stat

@@ -1,7 +1,5 @@
 """``snapshots fetch`` gives a file for a restore by hand, and says what a restore by etcd-flows would."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 

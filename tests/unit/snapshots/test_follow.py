@@ -1,7 +1,5 @@
 """How a watcher cuts the changes of a scripted member into segments."""
 
-from __future__ import annotations
-
 import time
 from typing import Any, cast
 

@@ -4,8 +4,6 @@ Random changes do not find files that are only expensive, so those are crafted. 
 from the files of real members.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

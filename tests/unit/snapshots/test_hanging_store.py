@@ -1,7 +1,5 @@
 """A store on a network file system whose server does not respond, next to a store that works."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import threading

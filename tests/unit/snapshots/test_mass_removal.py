@@ -1,7 +1,5 @@
 """Retention stops instead of removing most of a store; checks report that, and the advice ends it."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Streaming a snapshot through compression and encryption to several stores."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import random

@@ -1,7 +1,5 @@
 """Pruning a real store removes exactly what the plan lists, in the right order."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """Recovering the cluster file and the CA from a bundle, after the loss of everything else."""
 
-from __future__ import annotations
-
 import shutil
 import stat
 import subprocess

@@ -1,7 +1,5 @@
 """Which snapshot and which segments lead to a recovery target; damaged, missing and packed segments."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """Which keys a store shows to be retired."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """``--trust-signer``: the backups of a lost machine are used for the data of one run, and for nothing else."""
 
-from __future__ import annotations
-
 import json
 import re
 from datetime import UTC, datetime, timedelta

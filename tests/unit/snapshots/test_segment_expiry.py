@@ -1,7 +1,5 @@
 """Which stored changes are too old. Snapshots and changes of days are only listed, not stored."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

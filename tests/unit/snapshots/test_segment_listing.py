@@ -1,7 +1,5 @@
 """Which names of segments are believed, and how much is read for that."""
 
-from __future__ import annotations
-
 import tempfile
 from datetime import timedelta
 from pathlib import Path

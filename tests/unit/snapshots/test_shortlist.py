@@ -1,7 +1,5 @@
 """A restore of ``latest`` reads few records, and decides as if it had read all."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 from itertools import pairwise
@@ -38,7 +36,8 @@ def add_history(
     """Add hourly backups, oldest first; all but that at the position ``unmarked`` were compared with the next."""
     manifests = []
     for position in range(COUNT):
-        fields = {"revision_min": 100 + position, "revision_max": 100 + position, "keys": 5} | changes(position)
+        fields: dict[str, Any] = {"revision_min": 100 + position, "revision_max": 100 + position, "keys": 5}
+        fields |= changes(position)
         manifests.append(add_stored_snapshot(store, NOW - timedelta(hours=COUNT - position), **fields))
     for position, (earlier, later) in enumerate(pairwise(manifests)):
         if position != unmarked:

@@ -1,7 +1,5 @@
 """``snapshots key --sign-again``: the backups of a key stay usable after it was removed. With real directory stores."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

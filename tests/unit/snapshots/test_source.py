@@ -1,7 +1,5 @@
 """Which member a snapshot is read from."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from dataclasses import replace

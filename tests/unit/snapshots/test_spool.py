@@ -1,7 +1,5 @@
 """The file that buffers a snapshot for slow stores."""
 
-from __future__ import annotations
-
 import threading
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Part sizes, object keys, lifecycle rules and permission errors of stores; none needs a server."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """An attacker can write to a store, but has no keys (see SECURITY.md). Each test is an attack that once worked."""
 
-from __future__ import annotations
-
 import json
 import os
 import tracemalloc

@@ -1,7 +1,5 @@
 """Which failures of etcd's programs mean a damaged snapshot, and which only a problem of this machine."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A snapshot is found in a file by its content."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import lzma

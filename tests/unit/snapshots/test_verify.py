@@ -1,7 +1,5 @@
 """Which failures a verification records as damage; copying snapshots between stores."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from hashlib import sha256

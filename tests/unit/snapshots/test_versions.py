@@ -1,7 +1,5 @@
 """What this release does with a store, or an object, that a later one has written."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import timedelta
 from hashlib import sha256

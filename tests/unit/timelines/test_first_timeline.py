@@ -1,7 +1,5 @@
 """Which directory of another tool's member is recorded, so that a restore reads and keeps it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """What is concluded from the state files and data directories of hosts."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

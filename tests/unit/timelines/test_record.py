@@ -1,7 +1,5 @@
 """What a host knows about its data: written and read, by Python and by sh; and damaged or hostile."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

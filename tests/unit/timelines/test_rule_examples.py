@@ -1,7 +1,5 @@
 """Each rule for timelines at its limits, also with two and four hosts, which the model in test_rules.py lacks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The rules for timelines in every order of events, and what goes wrong without each of them."""
 
-from __future__ import annotations
-
 import inspect
 import textwrap
 from collections.abc import Callable

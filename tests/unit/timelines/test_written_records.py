@@ -1,7 +1,5 @@
 """Every record that is written can be read back, with any options; a record that only one host has is not signed."""
 
-from __future__ import annotations
-
 import json
 from contextlib import nullcontext
 from dataclasses import asdict, replace

@@ -1,7 +1,5 @@
 """Plans of upgrade-cluster: from the versions that the members run to that of the cluster file."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

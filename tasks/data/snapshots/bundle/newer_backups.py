@@ -1,7 +1,5 @@
 """Signs that a store has, or had, a newer cluster file and CA than those of a backup. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime
 

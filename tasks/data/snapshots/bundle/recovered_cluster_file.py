@@ -7,8 +7,6 @@ The new file trusts only the keys that the operator has given. A store can hide 
 the old file may list a key that was removed since (design.md#bundle).
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

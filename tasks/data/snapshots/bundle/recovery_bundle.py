@@ -20,8 +20,6 @@ the CA and a cluster file in which only the new hosts are missing. The cluster k
 snapshot's manifest, its UUID: clients that trusted it still do.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

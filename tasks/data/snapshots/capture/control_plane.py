@@ -1,7 +1,5 @@
 """What a backup reads from kubeadm's nodes: the version of Kubernetes, and the files for the recovery bundle."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from tasks.base.config.cluster import Cluster, Host

@@ -4,8 +4,6 @@ The copy is in a private directory on the worker, so the host needs no disk spac
 (:mod:`tasks.data.snapshots.replay`), and the resulting database is stored as a snapshot (design.md#log-replay).
 """
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """Send a snapshot to several stores in parallel. Each store has its own thread; a store that fails is dropped."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Collection, Mapping
 from contextvars import copy_context

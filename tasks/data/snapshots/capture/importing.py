@@ -11,8 +11,6 @@ Supported files, after :mod:`tasks.data.snapshots.database.unpacking`:
 * from ``salvage``, which marks its files: they get the kind ``salvaged``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime

@@ -5,8 +5,6 @@ the lower bound of the snapshot's; the one that it reports after the first bytes
 is taken before them. So the range covers only a round trip, however long the stream takes.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace

@@ -5,8 +5,6 @@ about 1 MiB, so that hashlib and zstd run without Python's lock: one hashes and 
 hashes the result and writes it to a file that the stores read. A few blocks wait between the threads.
 """
 
-from __future__ import annotations
-
 import hashlib
 import threading
 from collections import deque
@@ -14,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextvars import copy_context
 from dataclasses import dataclass
 from time import monotonic
-from typing import Generic, Literal, TypeVar
+from typing import Literal
 
 from tasks.base.output.progress import ProgressMeter
 from tasks.data.snapshots.capture.fanout import ParallelUploads
@@ -30,10 +28,7 @@ _QUEUE_BLOCKS = 3  # maximum blocks between two threads
 _PROGRESS_INTERVAL_SECONDS = 0.5  # seconds, while waiting
 
 
-T = TypeVar("T")
-
-
-class AbortableQueue(Generic[T]):
+class AbortableQueue[T]:
     """A bounded queue with one producer and one consumer. Either can end it with an error, which both then get.
 
     Args:

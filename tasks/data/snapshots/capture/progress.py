@@ -1,7 +1,5 @@
 """The progress of a long backup, as an artifact in Prefect's UI."""
 
-from __future__ import annotations
-
 import time
 from datetime import UTC, datetime
 

@@ -1,7 +1,5 @@
 """Read small buckets of a database on a host, such as that of etcd's authentication, without copying the database."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Age keys that later backups have dropped. An outdated copy of the cluster file would encrypt new backups for them."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Write segments to the stores. Those that a store does not accept wait on this machine, in its *backlog*."""
 
-from __future__ import annotations
-
 import math
 import shutil
 import time
@@ -52,7 +50,7 @@ def prepare_segment_backlog_dir(cluster: Cluster) -> Path:
                     try:
                         target.hardlink_to(path)
                         fsync_directory(target.parent)
-                    except (FileExistsError, FileNotFoundError):
+                    except FileExistsError, FileNotFoundError:
                         raise
                     except OSError:  # the filesystem has no hard links
                         write_file_atomically(target, path.read_bytes(), 0o600)

@@ -7,8 +7,6 @@ own speed. The file contains what will be stored, so it is encrypted if encrypti
 It has no name, so the kernel removes it when the process ends for any reason.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 import threading

@@ -1,7 +1,5 @@
 """Taking a snapshot as one task of another flow, for example before a restore replaces the data."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime

@@ -4,8 +4,6 @@ So a backup can be interrupted at any point: a store first gets and verifies the
 manifest is not a snapshot, and the sweep removes it.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import FIRST_COMPLETED, Future, wait

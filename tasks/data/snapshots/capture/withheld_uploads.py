@@ -4,8 +4,6 @@ That is so while the cluster file leaves the encryption open, or names a key tha
 read and still gets marks, and its retention pauses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 
 from tasks.base.config.cluster import Cluster

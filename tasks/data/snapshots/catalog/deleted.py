@@ -1,7 +1,5 @@
 """Snapshots and changes that a store has lost, and whether it can recover them from earlier versions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from tasks.base.messages import Command, Message, Wording

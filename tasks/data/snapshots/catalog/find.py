@@ -1,7 +1,5 @@
 """Find the snapshot that the operator asks for. Pure."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import replace

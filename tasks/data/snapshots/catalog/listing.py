@@ -7,8 +7,6 @@ manifest and mark that this machine has not read before (:mod:`.record_cache`), 
 (:mod:`tasks.data.snapshots.segments.listing`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain

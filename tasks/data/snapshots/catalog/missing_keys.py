@@ -6,8 +6,6 @@ changed. The same evidence is needed for a key that is still listed, but is not 
 See design.md#opened-snapshots.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace

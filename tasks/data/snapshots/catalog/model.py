@@ -1,7 +1,5 @@
 """The catalog of a store: its snapshots, ignored manifests and stored changes. Read by :mod:`.listing`."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
@@ -16,7 +14,6 @@ from tasks.data.snapshots.catalog.status import (
     INVALID_KINDS,
     BackupProblem,
     BackupStatus,
-    M,
     ProblemKind,
     StoredMark,
     select_marks,
@@ -135,7 +132,7 @@ class CatalogEntry:
         """Whether it has an active pin."""
         return bool(self.status.pins)
 
-    def list_marks(self, mark_type: type[M]) -> list[M]:
+    def list_marks[M: Mark](self, mark_type: type[M]) -> list[M]:
         """Return its marks of one type that count."""
         return select_marks(self.marks, mark_type)
 

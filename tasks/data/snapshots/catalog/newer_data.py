@@ -4,8 +4,6 @@ Names that are not verified choose nothing, but none that may be newer is passed
 with the next backup, so nothing has to be deleted for that, which a store with object lock may refuse.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Self

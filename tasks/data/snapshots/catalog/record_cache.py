@@ -11,8 +11,6 @@ A listing does not show that an object can no longer be read. So the newest mani
 the verification and retention ask for all records from there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from compression import zstd
 from contextlib import suppress

@@ -5,8 +5,6 @@ state. With the stored changes after it (:mod:`tasks.data.snapshots.segments.fil
 :mod:`tasks.data.snapshots.segments.rebuild`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 

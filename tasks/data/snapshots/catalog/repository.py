@@ -1,7 +1,5 @@
 """Read the catalogs of all stores in parallel. If one fails, the others are still used."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace

@@ -5,8 +5,6 @@ with the keys of the cluster file. What that signer wrote has no recovery bundle
 file, a CA or the keys of Kubernetes; and its marks don't count for the snapshots of trusted machines.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace

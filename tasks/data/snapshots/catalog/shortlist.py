@@ -8,8 +8,6 @@ Anyone who can add objects can invent the name of a mark. So, as with segments, 
 to be of one history; otherwise the run is halved until they are.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from itertools import pairwise
 

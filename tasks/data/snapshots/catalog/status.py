@@ -10,13 +10,11 @@ A problem is reported until it is repaired, the backup is removed, or the operat
 acknowledge``. That only adds an unpin, so it also works under object lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
-from typing import Literal, TypeVar, get_args
+from typing import Literal, get_args
 
 from tasks.base.messages import Wording
 from tasks.data.snapshots.backup_age import CLOCK_SKEW_TOLERANCE
@@ -39,8 +37,6 @@ from tasks.data.snapshots.format.marks import (
 )
 from tasks.data.snapshots.format.signing import read_claimed_signer, verify_signed_json
 from tasks.errors import ManifestError
-
-M = TypeVar("M", bound=Mark)
 
 #: With the first two, the snapshot is invalid: the listing shows that, or a verification.
 ProblemKind = Literal["missing-data", "failed-verification", DamageKind, "unverified-mark", "missing-key"]
@@ -118,7 +114,7 @@ def describe_unreadable_mark(key: str, reason: Wording) -> StoredMark:
     return StoredMark(key, None, reason, may_be_bad_news=not is_good_news)
 
 
-def select_marks(marks: Iterable[StoredMark], mark_type: type[M]) -> list[M]:
+def select_marks[M: Mark](marks: Iterable[StoredMark], mark_type: type[M]) -> list[M]:
     """Return the contents of the marks of one type that count."""
     return [stored.content for stored in marks if isinstance(stored.content, mark_type) and not stored.ignored]
 

@@ -10,14 +10,12 @@ An edit works like bbolt's own transactions: changed pages are appended, then th
 root. So the cost depends on the size of the change, not of the file. The list of free pages is not written, as in etcd.
 """
 
-from __future__ import annotations
-
 import mmap
 import struct
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import BinaryIO, NamedTuple, TypeVar
+from typing import BinaryIO, NamedTuple
 
 from tasks.errors import SnapshotDamaged
 
@@ -37,7 +35,6 @@ _MAX_TREE_DEPTH = 32  # levels; a valid tree of 2^64 pages has fewer
 _RELEASE_AFTER_BYTES = 16 << 20
 
 BoltItem = tuple[bytes, bytes]
-_T = TypeVar("_T")
 
 
 class _LeafItem(NamedTuple):
@@ -435,14 +432,14 @@ class BoltEditor:
         return page
 
 
-def _split_into_pages(
-    items: list[_T], size_of: Callable[[_T], int], capacity: int, *, min_items: int
-) -> list[list[_T]]:
+def _split_into_pages[T](
+    items: list[T], size_of: Callable[[T], int], capacity: int, *, min_items: int
+) -> list[list[T]]:
     """Split items into pages: as many as fit, but at least ``min_items``; large items need overflow pages.
 
     bbolt panics (``parent must have at least 2 children``) when it deletes from the only child of a branch.
     """
-    groups, used_bytes = [list[_T]()], 0
+    groups, used_bytes = [list[T]()], 0
     for item in items:
         needed = size_of(item)
         if len(groups[-1]) >= min_items and used_bytes + needed > capacity:

@@ -11,8 +11,6 @@ big-endian), ``_``, number within the revision (u64), ``t`` for a deletion; its 
 the rest.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import shutil

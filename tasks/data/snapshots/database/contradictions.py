@@ -13,8 +13,6 @@ Each database is read once. To limit memory, short summaries of the records are 
 these parts are compared one by one. Most keys have the same records in both; they contradict nothing, and are skipped.
 """
 
-from __future__ import annotations
-
 import struct
 import tempfile
 from collections.abc import Iterable, Iterator, Sequence

@@ -5,8 +5,6 @@ Only the fields that we use are declared. The sources are etcd's ``api/mvccpb``,
 declared as bytes, and enumerations and ids as unsigned numbers, so that no value is lost.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory

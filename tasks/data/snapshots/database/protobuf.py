@@ -1,7 +1,5 @@
 """Reads protobuf where :mod:`.messages` can't: at offsets in a mapped file, and the objects of any Kubernetes."""
 
-from __future__ import annotations
-
 import mmap
 from collections.abc import Iterator
 

@@ -5,8 +5,6 @@ A file is recognized by its first bytes. It may be compressed (gzip, zstd), encr
 archive is ever used as a path.
 """
 
-from __future__ import annotations
-
 import gzip
 import os
 import tarfile

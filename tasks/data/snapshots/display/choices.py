@@ -1,7 +1,5 @@
 """The snapshots to choose from in Prefect's UI. It is read long after it was written, so it has times, and no ages."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 

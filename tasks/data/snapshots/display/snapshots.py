@@ -1,7 +1,5 @@
 """Snapshots and stores in tables and summaries. Pure."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime

@@ -4,8 +4,6 @@ One pass over the data compares the SHA-256 and size of the stored bytes, those 
 etcd itself has appended. The file gets its name only if all match, and after it was written to the disk.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """The changes that wait on this machine for a store that has failed. Whatever reads data finds them here."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace

@@ -8,8 +8,6 @@ Each store has its own retention: the next prune there removes a copy that no ru
 pins are copied too, and so are the results of comparisons with the cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ pyrage returns data only after it has verified it, and notices at the end if som
 each 64 KiB or less, and processes about 700 MiB per second.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from tasks.base.messages import Message, Options

@@ -1,7 +1,5 @@
 """Public keys that encrypt snapshots, and secret keys that decrypt them; secrets are never printed."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Encode a snapshot for storage and decode it again: zstd, then age; both are optional."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from compression import zstd
 from dataclasses import dataclass, field

@@ -10,8 +10,6 @@ Objects of a cluster in a store (rule: one manifest for each store):
 An id is the UTC time at which the capture started, and a random part, so ids sort by time.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections.abc import Sequence

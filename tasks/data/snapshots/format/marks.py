@@ -6,8 +6,6 @@ is ended by an unpin that names it, not by a time. Only verify-snapshots removes
 See design.md#manifests; :mod:`tasks.data.snapshots.catalog.status` derives what they mean together.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Collection

@@ -13,8 +13,6 @@ trusts that one and those that the cluster file lists (design.md#any-machine). F
 name others (:mod:`tasks.data.snapshots.catalog.run_signers`).
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import re
@@ -295,7 +293,7 @@ def _read_key_file(cluster: Cluster) -> SigningKey | None:
 def _parse_private_key(pem: bytes, key_source: str) -> SigningKey:
     try:
         key = load_pem_private_key(pem, None)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         # The error is not chained: the parser's message may contain the key.
         key = None
     if not isinstance(key, Ed25519PrivateKey):

@@ -8,8 +8,6 @@ can only add objects must not be able to prevent a restore, not even with a copy
 (design.md#unverified-objects).
 """
 
-from __future__ import annotations
-
 import re
 from importlib.metadata import version as installed_version
 from typing import Any
@@ -61,7 +59,7 @@ def _read_signed_record(store: SnapshotStore, key: str, trusted: str | None) -> 
         record: dict[str, Any] = verify_signed_json(key, store.get(key), trusted)
     except StoreUnavailable:
         raise
-    except (ManifestError, StoreError):
+    except ManifestError, StoreError:
         return {}
     return record
 

@@ -1,7 +1,5 @@
 """The end of a member's log: the entries that its database lacks, and what their requests ask for."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple

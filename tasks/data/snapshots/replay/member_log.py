@@ -5,8 +5,6 @@ the member and the cluster; entries, of which a later one replaces an earlier on
 say up to which index the entries are committed; and the index and term of each raft snapshot.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Iterable, Iterator

@@ -5,8 +5,6 @@ byte) and a ``walpb.Record``, padded to a multiple of 8 bytes. A record has a ki
 data and that of all records before it. The first record of a file has only the checksum to continue from.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -6,8 +6,6 @@ members that don't exist. So it never has a leader: it contacts no real member, 
 expire. Users, permissions and alarms stay in force, so it rejects the same requests as the member did.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Iterator, Mapping

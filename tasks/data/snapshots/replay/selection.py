@@ -1,7 +1,5 @@
 """Select the entries of a log that continue a database. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

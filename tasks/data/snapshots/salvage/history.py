@@ -7,8 +7,6 @@ A record never changes, and only a compaction removes it. So wherever a record i
   that was compacted, of a key that was deleted. So such pages are only used where no tree can be read.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator

@@ -3,8 +3,6 @@
 It contains the names of keys, but no values. SQLite creates it in ``TMPDIR`` or /var/tmp, without a name.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from typing import Literal
 

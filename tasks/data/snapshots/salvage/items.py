@@ -3,8 +3,6 @@
 Formats: api/mvccpb/kv.proto, api/authpb/auth.proto, server/lease/leasepb/lease.proto and server/storage/schema in etcd.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Callable, Mapping

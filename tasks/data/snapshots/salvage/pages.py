@@ -7,8 +7,6 @@ gap, and zeros follow the last one; its first key is the one that its parent has
 The file is not mapped into memory: on a failing disk, that would end the process with SIGBUS.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Read all that is left of a database, or only one of its states."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

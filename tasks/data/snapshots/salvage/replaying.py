@@ -5,8 +5,6 @@ log is replayed onto the newest state of the database of which all can be read. 
 the result of a transaction depends on the keys that it compares, and would be wrong without any sign.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ bbolt never overwrites a page that is in use: each transaction writes a new root
 the last few transactions are usually still in the file, and share most of their pages with the newest one.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass

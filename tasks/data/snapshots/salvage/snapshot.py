@@ -3,8 +3,6 @@
 Whatever the write-ahead log can give back is given back; the pages of a damaged database are used only if it can't.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections.abc import Callable, Iterator

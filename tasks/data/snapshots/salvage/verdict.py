@@ -6,8 +6,6 @@ only if nothing in it is from the database: etcd has rebuilt it from a write-ahe
 checksum of a snapshot confirms nothing: etcd computes it from what it sends, also from a damaged database.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Literal, NamedTuple, get_args

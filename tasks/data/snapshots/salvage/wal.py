@@ -5,8 +5,6 @@ revisions: it also has those that etcd has rejected, for a failed condition, a f
 So unless etcd has replayed a request, one that differs from the keys only raises a doubt.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from dataclasses import dataclass
 

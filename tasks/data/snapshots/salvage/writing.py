@@ -1,7 +1,5 @@
 """Write what was read of a database into a new file."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The chains of stored changes that lead from a snapshot to later states. Pure."""
 
-from __future__ import annotations
-
 import sys
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Iterator, Sequence

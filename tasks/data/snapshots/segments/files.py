@@ -16,8 +16,6 @@ A *pack* is a segment that replaces consecutive ones, and is made without decryp
 then for each part the lengths of its name and its content (u16, u32) and both. Only the pack as a whole is signed.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import struct

@@ -9,8 +9,6 @@ A segment within a run may still be damaged, or have been invented to fill a rea
 by the recorder when it packs that hour, by verify-snapshots, and by a restore.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import islice, pairwise

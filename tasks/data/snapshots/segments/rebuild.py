@@ -5,8 +5,6 @@ at that revision (``HashKV``; compared in tests with etcd 3.5, 3.6 and 3.7). The
 except for one pass over the keys to find leases.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping

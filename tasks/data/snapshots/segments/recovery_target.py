@@ -1,7 +1,5 @@
 """The state to recover, as the operator names it, and the one that was reached. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field

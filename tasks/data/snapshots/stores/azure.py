@@ -5,8 +5,6 @@ list of blocks is committed; Azure itself discards blocks that are not committed
 Source: Blob service REST API, "Put Block" and "Put Block List".
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import secrets

@@ -4,8 +4,6 @@ Codes: Azure Storage REST API, "Common REST API error codes" and "Blob Storage e
 are neither quoted nor kept as causes: their URLs may contain the SAS token.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -6,8 +6,6 @@ describes each method. A backend gets only valid keys, may list in any order, an
 is worth a retry, which is left to the wrapper (:mod:`.retries`).
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -15,13 +13,10 @@ from datetime import datetime
 from functools import partial
 from time import monotonic
 from types import TracebackType
-from typing import NamedTuple, Protocol, Self, TypeVar
+from typing import NamedTuple, Protocol, Self
 
 from tasks.data.snapshots.stores.retries import ReadPosition, retry_request
 from tasks.errors import StoreCorrupt, StoreError
-
-T = TypeVar("T")
-K = TypeVar("K", bound=Hashable)
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,7 +156,7 @@ class StoreBackend(ABC):
         """Return what is wrong with the server's lifecycle rules; by default they are not read."""
         return None
 
-    def in_time(self, work: Callable[[], T]) -> T:
+    def in_time[T](self, work: Callable[[], T]) -> T:
         """Call a function that sends many small requests; by default each of them has its own timeout."""
         return work()
 
@@ -173,7 +168,9 @@ class StoreBackend(ABC):
 _MAX_LISTING_PAGES = 5_000
 
 
-def follow_listing_pages(store_name: str, read_page: Callable[[K | None], tuple[Iterable[T], K | None]]) -> Iterator[T]:
+def follow_listing_pages[K: Hashable, T](
+    store_name: str, read_page: Callable[[K | None], tuple[Iterable[T], K | None]]
+) -> Iterator[T]:
     """Yield the items of all pages of a server's listing.
 
     Args:

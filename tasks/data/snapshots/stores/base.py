@@ -6,8 +6,6 @@ they are in a bucket or a file system. Listings contain only complete objects.
 :class:`SnapshotStore` has all rules that don't depend on the kind of store; its backend (:mod:`.backend`) has the rest.
 """
 
-from __future__ import annotations
-
 import re
 import traceback
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -16,7 +14,6 @@ from datetime import datetime
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import TypeVar
 
 from tasks.base.contact import Contact
 from tasks.base.run import current_run
@@ -26,8 +23,6 @@ from tasks.data.snapshots.stores.backend import ObjectUpload as ObjectUpload
 from tasks.data.snapshots.stores.last_seen import LastSeenRecord
 from tasks.data.snapshots.stores.retries import ReadPosition, resume_reading, retry_request
 from tasks.errors import EtcdFlowsError, StoreConflict, StoreCorrupt, StoreError, StoreUnavailable
-
-T = TypeVar("T")
 
 _MAX_KEY_PART_BYTES = 200  # file names have at most 255 bytes; a file being written has a suffix
 _MAX_KEY_BYTES = 700  # S3 allows 1024, including the bucket's prefix and the cluster's name
@@ -157,7 +152,7 @@ class _Requests:
         with contact, _contain_errors(self.store_name, action):
             yield
 
-    def send(self, action: str, request: Callable[[], T]) -> T:
+    def send[T](self, action: str, request: Callable[[], T]) -> T:
         with self.watch(action):
             return retry_request(request) if self._contact else request()
 
@@ -354,7 +349,7 @@ class SnapshotStore:
         """Return what is wrong with the rules by which the server itself removes objects, or None."""
         return self._requests.send("read the lifecycle rules", self._backend.find_lifecycle_problem)
 
-    def in_time(self, work: Callable[[], T]) -> T:
+    def in_time[T](self, work: Callable[[], T]) -> T:
         """Call a function that sends many small requests, and return its result.
 
         A directory store applies one timeout to the whole call, which is cheaper than one for each request.

@@ -1,12 +1,9 @@
 """Open the stores of a cluster, and use them in parallel. If one fails, the others are still used."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import as_completed, wait
 from contextlib import contextmanager
 from functools import partial
-from typing import TypeVar
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.current_cluster import get_current_cluster
@@ -16,8 +13,6 @@ from tasks.data.snapshots.stores.base import SnapshotStore, unresponsive_store_e
 from tasks.data.snapshots.stores.kinds import create_store_client
 from tasks.errors import InputError, StoreError
 from tasks.machines.parallel import start_in_daemon_thread
-
-T = TypeVar("T")
 
 
 @contextmanager
@@ -56,7 +51,7 @@ def select_stores(stores: Mapping[str, SnapshotStore], only: str) -> dict[str, S
     return {name: store for name, store in stores.items() if only in ("", name)}
 
 
-def run_on_stores(
+def run_on_stores[T](
     stores: Mapping[str, SnapshotStore], work: Callable[[SnapshotStore], T], patience: float | None = None
 ) -> tuple[dict[str, T], dict[str, StoreError]]:
     """Do work in all stores in parallel; return the results and the errors, by store.

@@ -1,7 +1,5 @@
 """Connections to the servers of stores: which CAs they trust, and why a request has got no response."""
 
-from __future__ import annotations
-
 import re
 import ssl
 from collections.abc import Iterable

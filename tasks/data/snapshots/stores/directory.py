@@ -7,8 +7,6 @@ Files are 0600, directories 0700: snapshots contain every secret of the cluster.
 store is followed (see :mod:`tasks.base.local.no_links`).
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os
@@ -24,7 +22,7 @@ from datetime import UTC, datetime
 from functools import wraps
 from itertools import islice
 from pathlib import Path, PurePosixPath
-from typing import Concatenate, ParamSpec, TypeVar
+from typing import Concatenate
 
 from tasks.base.local.durable import fsync_directory_fd, write_back_early
 from tasks.base.local.no_links import ForeignLinkError, NoSymlinkTree, inherit_owner
@@ -152,15 +150,12 @@ FILESYSTEM_TIMEOUT_SECONDS = 60.0
 _hung_calls: dict[Path, threading.Thread] = {}
 _LISTING_BATCH_SIZE = 1000  # listed by one call
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
 
 class _FilesystemThread(threading.Thread):
     """The thread of a call to the file system; nested calls run in the same thread."""
 
 
-def _with_timeout(
+def _with_timeout[**P, T](
     method: Callable[Concatenate[DirectoryBackend, P], T],
 ) -> Callable[Concatenate[DirectoryBackend, P], T]:
     """Make a method of the store run through :meth:`DirectoryBackend.in_time`."""
@@ -172,7 +167,7 @@ def _with_timeout(
     return call
 
 
-def _resolve_future(future: Future[T], work: Callable[[], T]) -> None:
+def _resolve_future[T](future: Future[T], work: Callable[[], T]) -> None:
     try:
         future.set_result(work())
     except BaseException as error:  # noqa: BLE001 - raised where the result is awaited
@@ -219,7 +214,7 @@ class DirectoryBackend(StoreBackend):
         except OSError as error:
             raise self.to_store_error(action, error) from error
 
-    def in_time(self, work: Callable[[], T]) -> T:
+    def in_time[T](self, work: Callable[[], T]) -> T:
         """Run work on the file system in its own thread and return the result.
 
         Raises:
@@ -245,7 +240,7 @@ class DirectoryBackend(StoreBackend):
             remedy=f"check the file server or mount of {self._base}, then run again",
         )
 
-    def _iterate_with_timeout(self, items: Iterator[T], batch_size: int) -> Iterator[T]:
+    def _iterate_with_timeout[T](self, items: Iterator[T], batch_size: int) -> Iterator[T]:
         while batch := self.in_time(lambda: tuple(islice(items, batch_size))):
             yield from batch
 

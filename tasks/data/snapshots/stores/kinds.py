@@ -1,7 +1,5 @@
 """The kinds of stores. A new kind has a module in this package, its settings in the cluster file, and a line here."""
 
-from __future__ import annotations
-
 import pkgutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The newest snapshot that this machine has seen in a store, by which it notices that the store was emptied."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable
 from contextlib import suppress

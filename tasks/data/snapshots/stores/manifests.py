@@ -1,7 +1,5 @@
 """A store's manifests by their names, and single ones, for code that does not need the whole catalog."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from tasks.data.snapshots.format.manifest import Manifest, is_snapshot_id, manifest_from_json, manifest_key

@@ -1,7 +1,5 @@
 """Phases that run one task for each store. If a store fails, the others continue."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial

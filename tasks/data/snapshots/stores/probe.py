@@ -1,7 +1,5 @@
 """Try every kind of request that backups, restores, retention and ``undelete`` send to a store."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import secrets

@@ -4,26 +4,21 @@
 requests, as a listing or an upload does, applies it to each of them, so that it need not start again.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import TypeVar
 
 import tenacity
 
 from tasks.base.backoff import make_backoff
 from tasks.errors import StoreCorrupt, StoreUnavailable
 
-T = TypeVar("T")
-
 _ATTEMPTS = 6
 _FIRST_WAIT_SECONDS = 0.5  # so all waits take about 16 s
 _UPLOAD_RETRY_SECONDS = 180.0  # an upload that is given up costs a whole backup
 
 
-def retry_request(request: Callable[[], T]) -> T:
+def retry_request[T](request: Callable[[], T]) -> T:
     """Send a request until the server responds, and does not ask for fewer requests.
 
     Raises:
@@ -36,7 +31,7 @@ def retry_request(request: Callable[[], T]) -> T:
         raise
 
 
-def retry_upload_request(request: Callable[[], T], aborted: threading.Event) -> T:
+def retry_upload_request[T](request: Callable[[], T], aborted: threading.Event) -> T:
     """Like :func:`retry_request`, but for minutes, and also after a checksum mismatch, which the network may cause."""
     backoff = _make_backoff()
     stop = tenacity.stop_after_attempt(_ATTEMPTS) & tenacity.stop_after_delay(_UPLOAD_RETRY_SECONDS)

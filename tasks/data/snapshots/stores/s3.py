@@ -11,8 +11,6 @@ An object is recovered by copying its first version over the marker, not by remo
 Source: Amazon S3 user guide, "Working with delete markers" and "Restoring previous versions".
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime

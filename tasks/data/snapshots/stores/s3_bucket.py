@@ -1,7 +1,5 @@
 """Requests to a bucket on an S3 server. boto3 is imported for the first request: that takes a quarter of a second."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import os

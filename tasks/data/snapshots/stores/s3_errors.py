@@ -4,8 +4,6 @@ Codes: the S3 API reference, "Error responses". Messages contain only the code, 
 response: the rest may repeat the request (key ids, strings that were signed).
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -262,7 +260,7 @@ def _describe_clock_skew(date_header: str | None) -> str:
     """How this machine's clock differs from the server's, by the Date header of a response."""
     try:
         minutes = (datetime.now(UTC) - parsedate_to_datetime(date_header or "")).total_seconds() / 60
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         minutes = 0.0
     if abs(minutes) < 1:
         return "differs too much from"

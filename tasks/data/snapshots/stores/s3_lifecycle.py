@@ -3,8 +3,6 @@
 Sources: Amazon S3 API, "LifecycleRule"; Google Cloud Storage, "Configuration examples for Object Lifecycle Management".
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 from xml.etree import ElementTree

@@ -6,8 +6,6 @@ ETags differently, the object is read back and hashed. Every server supports MD5
 and others combine those of the parts in their own way.
 """
 
-from __future__ import annotations
-
 import hashlib
 import threading
 from concurrent.futures import Future, wait

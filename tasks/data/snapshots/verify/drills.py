@@ -1,7 +1,5 @@
 """The drills that the stores have recorded next to their snapshots, on whichever machine they ran. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import NamedTuple

@@ -6,8 +6,6 @@ mark next to the snapshot; retention and ``latest`` use these marks. A wrong key
 says nothing about the snapshot, so no mark is written then.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace

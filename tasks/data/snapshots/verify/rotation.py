@@ -4,8 +4,6 @@ A snapshot is opened once. Afterwards, comparing its bytes with the signed manif
 the age key, nor disk space, nor etcd. See design.md#verification.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Read the parts of a stored backup, compare them with what was signed, and record the result. Needs no age key."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

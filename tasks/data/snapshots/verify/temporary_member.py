@@ -12,8 +12,6 @@ member started from the snapshot reports its hash and counts its live keys. Not 
 between versions, and ``etcdutl hashkv``, which 3.5 does not have.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -5,8 +5,6 @@ user can't enter our private directories, nor perhaps root's home. So it gets ea
 it as ``/proc/self/fd/N``, a path that passes through no directory above the file (proc_pid_fd(5)).
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import subprocess

@@ -3,8 +3,6 @@
 Each counts as a pin (:mod:`tasks.data.snapshots.catalog.status`), so the snapshot is kept.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

@@ -13,8 +13,6 @@ module                      what runs etcd             who has set it up      ho
 ``tests/e2e/test_host_kinds.py`` is the contract that each kind has to pass.
 """
 
-from __future__ import annotations
-
 from tasks.base.config.cluster import Host
 from tasks.machines.hosts.kinds.base import HostKind
 from tasks.machines.hosts.kinds.other_unit import OtherUnitHost

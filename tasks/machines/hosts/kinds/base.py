@@ -10,8 +10,6 @@ A restore takes the same steps on every kind:
 3. It runs :meth:`HostKind.start_script`, which starts etcd on the data that the state file names.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from typing import ClassVar, Literal

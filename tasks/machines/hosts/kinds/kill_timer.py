@@ -1,7 +1,5 @@
 """Kills an etcd that takes long to stop, if its version survives that."""
 
-from __future__ import annotations
-
 from tasks.machines.ssh.scripts import shell_assignments, shell_function
 
 # A stopping etcd waits until all watches have ended (seen on 3.6.16: 7 s with one `etcdctl watch`, up to 20 s with a

@@ -5,8 +5,6 @@ switched by making that name a link to the data that the state file names; ``etc
 before each start, and refuses while the member is held. Settings and certificates are those of the running process.
 """
 
-from __future__ import annotations
-
 import posixpath
 import shlex
 from abc import abstractmethod

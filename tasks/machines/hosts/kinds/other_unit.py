@@ -4,8 +4,6 @@ Hold: that unit knows nothing of the state file, so it is stopped and disabled. 
 files are never changed.
 """
 
-from __future__ import annotations
-
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.hosts.kinds.other_setup import OtherSetupHost
 from tasks.machines.hosts.kinds.systemd import UNIT_SETTINGS_FUNCTIONS, SystemdHost

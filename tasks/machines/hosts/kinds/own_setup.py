@@ -4,8 +4,6 @@ Their service reads the state file at every start. So a member is switched by wr
 :func:`start_guard_script` refuses to start it while it is held, whoever tries.
 """
 
-from __future__ import annotations
-
 import shlex
 
 from tasks.machines.hosts.data_dir_files import PREPARED_RECORD_FILE, START_EMPTY_MARKER, TIMELINE_RECORD_FILE

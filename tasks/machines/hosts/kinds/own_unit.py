@@ -7,8 +7,6 @@ The unit was tested on Debian 12 (systemd 252) and Debian 13 (systemd 257): with
 data directory, and with directories created inside it later. ``systemd-analyze security`` rates it 1.4 ("OK") on both.
 """
 
-from __future__ import annotations
-
 import shlex
 
 from tasks.base.config.cluster import Cluster, Host

@@ -17,8 +17,6 @@ which the kubelet would run a copy of a manifest can't be held, and is refused:
 :mod:`tasks.machines.install.static_pod_checks`.
 """
 
-from __future__ import annotations
-
 import posixpath
 import shlex
 

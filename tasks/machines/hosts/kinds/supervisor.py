@@ -6,8 +6,6 @@ Hold: etcd is stopped, and supervisord is shut down. If that is started again, t
 start while the state file has ``HELD=yes``; see :func:`tasks.machines.hosts.kinds.own_setup.start_guard_script`.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import sys

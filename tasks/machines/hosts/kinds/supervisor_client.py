@@ -5,8 +5,6 @@ output and exit codes of ``supervisorctl``, but sends requests to supervisord's 
 which takes 0.2 CPU-seconds per call. All other commands are passed on to ``supervisorctl``.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

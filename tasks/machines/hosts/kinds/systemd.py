@@ -1,7 +1,5 @@
 """What the kinds have in common whose members systemd runs."""
 
-from __future__ import annotations
-
 import re
 from abc import abstractmethod
 from collections.abc import Mapping
