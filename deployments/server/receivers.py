@@ -93,8 +93,7 @@ def _build_json_block(url: str, fields: dict[str, str]) -> NotificationBlock:
     parameters = {f"-{name}": value for name, value in parse_qsl(parts.query, keep_blank_values=True)}
     values = {**_WITHOUT_APPRISE_FIELDS, **fields, **parameters}
     scheme = "jsons" if parts.scheme == "https" else "json"
-    # Apprise decodes these values twice.
-    return _build_apprise_block(f"{scheme}://{parts.netloc}{parts.path}", {key: quote(values[key]) for key in values})
+    return _build_apprise_block(f"{scheme}://{parts.netloc}{parts.path}", values)
 
 
 def _build_email_block(settings: EmailSettings) -> NotificationBlock:

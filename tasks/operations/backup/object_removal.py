@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from os.path import commonprefix
+from itertools import takewhile
 
 from tasks.data.snapshots.format.manifest import manifest_key
 from tasks.data.snapshots.format.marks import mark_key_prefix
@@ -45,10 +45,15 @@ def _select_unchanged(store: SnapshotStore, removals: Sequence[RemoveStoreObject
     ]
     prefixes = [mark_key_prefix(removal.snapshot) for removal in without_new_manifest]
     if len(prefixes) > _MAX_SEPARATE_LISTINGS:
-        prefixes = [commonprefix(prefixes)]  # noqa: RUF071 - a listing's prefix may end in the middle of an id
+        prefixes = [_common_prefix(prefixes)]  # a listing's prefix may end in the middle of an id
     listed_keys = {info.key for prefix in prefixes for info in collect_listing(store.list(prefix))}
     changed_ids = {key.split("/")[1] for key in listed_keys.difference(*(removal.keys for removal in removals))}
     return [removal for removal in without_new_manifest if removal.snapshot not in changed_ids]
+
+
+def _common_prefix(texts: Sequence[str]) -> str:
+    shared_columns = takewhile(lambda column: len(set(column)) == 1, zip(*texts, strict=False))
+    return "".join(column[0] for column in shared_columns)
 
 
 def _remove_batch(store: SnapshotStore, removals: Sequence[RemoveStoreObjects]) -> Iterator[str]:
