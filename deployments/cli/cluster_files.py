@@ -18,6 +18,7 @@ from tasks.base.config.secrets import set_secret_block_reader
 from tasks.base.local.service_account import is_service_account
 from tasks.base.output.units import replace_unprintable
 from tasks.errors import EtcdFlowsError, InputError, raise_if_errors
+lazy from flows.runtime.prefect.blocks import read_secret_block, sync_shared_keys
 
 #: Examples that are shipped with the package; they are not real clusters.
 _EXAMPLES_DIRECTORY = Path(__file__).resolve().parents[1] / "clusters"
@@ -172,13 +173,9 @@ def use_cluster_file(cluster_name: str) -> Iterator[Cluster]:
     set_secret_block_reader(_read_block)
     with use_cluster(load_cluster(cluster_name).cluster) as cluster:
         if cluster.pki.shared:
-            from flows.runtime.prefect.blocks import sync_shared_keys
-
             sync_shared_keys(cluster)
         yield cluster
 
 
 def _read_block(name: str) -> str:
-    from flows.runtime.prefect.blocks import read_secret_block  # imports Prefect, needed only for secrets in blocks
-
     return read_secret_block(name)

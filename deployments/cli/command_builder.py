@@ -17,6 +17,10 @@ from flows.declarations import FLOWS
 from flows.declarations.options import FlowOption, FlowOptions
 from tasks.base.config.paths import is_url
 from tasks.errors import InputError
+lazy from deployments.cli.completion import complete_member_or_snapshot
+lazy from deployments.cli.output import print_command_failure, show_progress
+lazy from deployments.cli.snapshot_list import publish_store_changes
+lazy from deployments.service.switch import switch_to_service  # only after the check that this system is Linux
 
 #: Options of many commands. Help lists them last, in this order.
 _COMMON_OPTIONS = ("--store", "--reason", "--requested-by", "--plan", "--json", "--verbose", "--help")
@@ -30,8 +34,6 @@ def print_failures(*, as_json: bool) -> Iterator[None]:
     except click.ClickException, click.exceptions.Exit, click.Abort, BrokenPipeError:
         raise  # usage errors, regular exits, Ctrl-C at a question, and a pipe closed by its reader, such as `head`
     except Exception as error:  # noqa: BLE001 - every error is printed with its remedy
-        from deployments.cli.output import print_command_failure
-
         sys.exit(print_command_failure(error, as_json=as_json))
 
 
@@ -54,8 +56,6 @@ class CommandWithExamples(click.Command):
 
     def invoke(self, ctx: click.Context) -> NoReturn:
         """Run the command's function, and exit with the code that it returns; 0 for None."""
-        from deployments.service.switch import switch_to_service  # only after the check that this system is Linux
-
         with print_failures(as_json=ctx.params.get("as_json", False)):
             self._refuse_urls_as_paths(ctx)
             switch_to_service(ctx)
@@ -94,9 +94,6 @@ class CommandWithProgress(CommandWithExamples):
 
     def invoke(self, ctx: click.Context) -> NoReturn:
         """Run the command."""
-        from deployments.cli.output import show_progress
-        from deployments.cli.snapshot_list import publish_store_changes
-
         with show_progress(quiet=ctx.params.get("as_json", False)), publish_store_changes():
             super().invoke(ctx)
 
@@ -120,8 +117,6 @@ def make_completer(metavar: str | None) -> Callable[[click.Context, click.Parame
     def complete(context: click.Context, _parameter: click.Parameter, incomplete: str) -> list[CompletionItem]:
         if (metavar or "").strip("[].") not in _COMPLETED_KINDS:
             return []
-        from deployments.cli.completion import complete_member_or_snapshot
-
         return complete_member_or_snapshot(context, incomplete, _COMPLETED_KINDS[(metavar or "").strip("[].")])
 
     return complete

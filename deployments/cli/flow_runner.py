@@ -12,7 +12,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 from types import FrameType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from deployments.cli.imports import importing_modules
 from deployments.cli.library_output import show_prefect_log
@@ -23,10 +23,9 @@ from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.progress import EARLY_PROGRESS_SECONDS, report_if_slow
 from tasks.base.output.report import FlowFailed, Report
 from tasks.errors import EtcdFlowsError, InputError
-
-if TYPE_CHECKING:
-    from flows.runtime.cluster_flow import DirectFlow
-    from tasks.base.config.cluster import Cluster
+lazy from flows.runtime.cluster_flow import DirectFlow
+lazy from flows.runtime.interruption import report_signal
+lazy from tasks.base.config.cluster import Cluster
 
 #: Seconds for Prefect's API to respond, before the run starts without it, and before its end is not recorded. A
 #: working server on a busy machine can take more than a second.
@@ -80,8 +79,6 @@ def _end_with_error_on_signals(flow: DirectFlow[Any, Report], has_started: threa
             has_started.set()
             return flow.function(cluster, options)
         except KeyboardInterrupt:
-            from flows.runtime.interruption import report_signal  # takes time, and most runs don't need it
-
             raise report_signal(cluster, options) from None
 
     return replace(flow, function=function)

@@ -11,6 +11,7 @@ import threading
 from importlib.metadata import version as installed_version
 
 import click
+lazy from click.shell_completion import get_completion_class
 
 from deployments.cli.command_builder import CommandWithExamples, build_flow_command, build_flow_commands
 from deployments.cli.groups import LazyCommand, SectionedGroup
@@ -71,8 +72,6 @@ def completion(shell: str) -> None:
     zsh:   eval "$(etcd-flows completion zsh)"      in ~/.zshrc
     fish:  etcd-flows completion fish | source      in ~/.config/fish/config.fish
     """  # noqa: D301 - \\b is for click
-    from click.shell_completion import get_completion_class
-
     completion_class = get_completion_class(shell)
     if completion_class is None:
         raise click.UsageError(f"no completion for {shell}")

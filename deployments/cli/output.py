@@ -10,7 +10,7 @@ import traceback
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import cache
-from typing import TYPE_CHECKING, TextIO
+from typing import TextIO
 
 import click
 
@@ -31,9 +31,7 @@ from tasks.base.output.report import Report
 from tasks.base.output.running_phase import RunningPhase
 from tasks.base.output.units import replace_unprintable
 from tasks.errors import EtcdFlowsError
-
-if TYPE_CHECKING:
-    from tasks.base.output.terminal import Terminal
+lazy from tasks.base.output.terminal import Terminal
 
 
 @cache
@@ -41,8 +39,6 @@ def _open_terminal(stream: TextIO) -> Terminal | None:
     """Return the terminal behind a stream; None for a pipe, a file, or a terminal without any capabilities."""
     if not stream.isatty() or os.environ.get("TERM") == "dumb":
         return None
-    from tasks.base.output.terminal import Terminal  # a pipe does not wait for the import of rich
-
     return Terminal(stream)
 
 

@@ -8,6 +8,10 @@ from pathlib import Path
 from tasks.base.config.current_cluster import get_current_cluster
 from tasks.base.output.progress import emit
 from tasks.base.run import Run
+lazy from deployments.cli.flow_runner import API_TIMEOUT_BEFORE_RUN, use_prefect_api
+lazy from deployments.server.api import find_prefect_api
+lazy from flows.runtime.overview import publish_backup_overview
+lazy from flows.runtime.prefect.run import PrefectRun
 
 
 @contextmanager
@@ -22,10 +26,6 @@ def publish_store_changes() -> Iterator[None]:
 
 
 def _publish_backups() -> None:
-    # These imports take time, Prefect's even seconds, and most commands change nothing.
-    from deployments.cli.flow_runner import API_TIMEOUT_BEFORE_RUN, use_prefect_api
-    from deployments.server.api import find_prefect_api
-
     cluster, api = get_current_cluster(), find_prefect_api(os.environ, Path.cwd())
     if cluster is None or api is None or api.served:
         return
@@ -33,9 +33,6 @@ def _publish_backups() -> None:
         emit("warning", f"the Prefect API at {api.redacted_url} {problem}: the next check updates its snapshot list")
         return
     use_prefect_api(api, verbose=False)
-
-    from flows.runtime.overview import publish_backup_overview
-    from flows.runtime.prefect.run import PrefectRun
 
     with PrefectRun() as run:
         publish_backup_overview(cluster)

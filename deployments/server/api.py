@@ -15,10 +15,13 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import urlsplit, urlunsplit
 
 from pydantic_core import from_json
+lazy import httpx
+lazy from prefect.exceptions import PrefectHTTPStatusError
+lazy from prefect.settings import PREFECT_API_URL, get_current_settings
 
 from tasks.base.bounded_http import read_response
 from tasks.base.config.ownership import PREFECT_SETTINGS_FILES, describe_foreign_control, is_trusted_user
@@ -27,9 +30,6 @@ from tasks.base.local.state_dir import write_file_atomically
 from tasks.base.messages import NO_CLUSTER, Command, Message
 from tasks.base.proxy import exempt_from_proxy
 from tasks.errors import EtcdFlowsError, InputError, PkiError
-
-if TYPE_CHECKING:
-    import httpx
 
 
 class PrefectApiError(EtcdFlowsError):
@@ -137,8 +137,6 @@ def check_proxy_variables() -> None:
     """
     if not any(name.lower().endswith("_proxy") for name in os.environ):
         return
-    import httpx
-
     try:
         httpx.Client(verify=False).close()  # noqa: S501 - it sends nothing
     except httpx.InvalidURL, ImportError, ValueError:
@@ -159,8 +157,6 @@ def configure_prefect_client() -> str:
     os.environ.setdefault("DO_NOT_TRACK", "1")
     os.environ.setdefault("PREFECT_LOGGING_INTERNAL_LEVEL", "CRITICAL")  # that logger has its own handler
     apply_prefect_settings(local_server_settings())
-    from prefect.settings import PREFECT_API_URL
-
     url: str | None = PREFECT_API_URL.value()
     if not url:
         raise InputError(
@@ -190,9 +186,6 @@ def translate_api_errors(url: str, state: str = "") -> Iterator[None]:
         InputError: The API rejected the parameters; the message contains its reason.
         PrefectApiError: The API failed, does not respond, or requires other credentials.
     """
-    import httpx
-    from prefect.exceptions import PrefectHTTPStatusError
-
     current_state = state or "it is unknown whether the request was processed"
     try:
         yield
@@ -270,8 +263,6 @@ class PrefectApi:
     @classmethod
     def from_prefect_settings(cls, source: str) -> PrefectApi:
         """The API in Prefect's settings, whose import takes seconds. The URL is empty if none is configured."""
-        from prefect.settings import get_current_settings
-
         api = get_current_settings().api
         auth = api.auth_string.get_secret_value() if api.auth_string else ""
         key = api.key.get_secret_value() if api.key else ""
@@ -299,8 +290,6 @@ class PrefectApi:
         Raises:
             httpx.HTTPError, OSError, ValueError: The API does not respond, or its certificate is not trusted.
         """
-        import httpx
-
         self.bypass_proxy_if_local()
         verify: ssl.SSLContext | bool = False
         if self.url.startswith("https://") and not self.unverified:
@@ -320,8 +309,6 @@ class PrefectApi:
         Args:
             timeout: Seconds to wait for a response.
         """
-        import httpx
-
         try:
             check_proxy_variables()
         except InputError:

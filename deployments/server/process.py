@@ -8,10 +8,17 @@ import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
-if TYPE_CHECKING:
-    from fastapi import FastAPI
+lazy import sqlalchemy
+lazy import uvicorn
+lazy from aiosqlite import Cursor
+lazy from fastapi import FastAPI
+lazy from prefect.server.api.server import create_app
+lazy from prefect.settings import PREFECT_SERVER_API_AUTH_STRING
+lazy from uvicorn.middleware.proxy_headers import ProxyHeadersMiddleware
+
+lazy from deployments.server.anonymous_clients import AnonymousConnections, ClientSorter, remove_request_limit
 
 #: Python code that runs Prefect's server; the descriptor of its socket follows as an argument.
 SERVER_LAUNCH_CODE = (
@@ -46,13 +53,6 @@ def run_prefect_server(descriptor: int) -> None:
 
     As ``prefect server start`` does, which can't take over a socket.
     """
-    import uvicorn
-    from prefect.server.api.server import create_app
-    from prefect.settings import PREFECT_SERVER_API_AUTH_STRING
-    from uvicorn.middleware.proxy_headers import ProxyHeadersMiddleware
-
-    from deployments.server.anonymous_clients import AnonymousConnections, ClientSorter, remove_request_limit
-
     patch_sqlite_for_prefect()
     prefect_app = create_app(final=True)
     remove_request_limit(prefect_app)
@@ -76,8 +76,6 @@ def run_prefect_server(descriptor: int) -> None:
 
 def _remove_api_browsers(app: FastAPI) -> None:
     """FastAPI's pages load scripts from another site, which could then read the password that the UI has stored."""
-    from fastapi import FastAPI
-
     pages = {app.docs_url, app.redoc_url} - {None}
     app.router.routes[:] = [route for route in app.routes if getattr(route, "path", None) not in pages]
     for route in app.routes:
@@ -99,7 +97,6 @@ def use_immediate_transactions() -> None:
     503 and wait for seconds, and automations lose events. A transaction that starts as a writer waits for its turn.
     Measured with three runs of 30 tasks each on two cores: 48 of these errors and 109 s before, none and 34 s after.
     """
-    import sqlalchemy
 
     def immediate(
         _connection: Any, _cursor: Any, statement: str, parameters: Any, _context: Any, _executemany: bool
@@ -118,8 +115,6 @@ def close_failed_cursors() -> None:
     turn to write, and the current writer waits for the event loop. Eight writers in one process did 6 transactions in
     75 s; with cursors closed like this, 826 in 12 s.
     """
-    from aiosqlite import Cursor
-
     execute: Callable[..., Any] | None = getattr(Cursor, "_execute", None)
     if execute is None:
         return  # another version of aiosqlite: use Prefect's server without this fix

@@ -27,6 +27,11 @@ from deployments.service.layout import (
 from tasks.base.local.service_account import ACCOUNT_NAME, is_service_account
 from tasks.base.messages import Command, Message
 from tasks.errors import InputError, Refused
+lazy from deployments.cli.cluster_files import discover_cluster_files
+lazy from deployments.service.origin import read_origin
+lazy from tasks.base.config.load import ClusterFileError, find_cluster_file, is_cluster_path
+lazy from tasks.base.local.invoking_user import InvokingUser, set_invoking_user
+lazy from tasks.machines.hosts.env_file import parse_env_file
 
 #: The parameters that name clusters. A command that has one, but gets no value, is about all clusters.
 _CLUSTER_PARAMETERS = ("cluster_name", "cluster_names", "named")
@@ -40,8 +45,6 @@ _PERSONAL_VARIABLES = ("XDG_", "SSH_AUTH_SOCK", "PREFECT_HOME")
 
 def read_service_environment() -> dict[str, str]:
     """Return the variables that the unit has; only root can read them."""
-    from tasks.machines.hosts.env_file import parse_env_file
-
     environ = {"HOME": str(SERVICE_HOME), "ETCD_FLOWS_CLUSTERS": str(CLUSTERS_DIR)}
     for file in filter(Path.exists, (SECRETS_FILE, WORKER_FILE)):
         environ |= parse_env_file(file.read_text())
@@ -83,9 +86,6 @@ def switch_to_service(context: click.Context) -> None:
 
 def _find_service_cluster(argument: str, *, prefer_service: bool) -> Path | None:
     """The service's file that an argument names; None if it names another."""
-    from deployments.service.origin import read_origin
-    from tasks.base.config.load import ClusterFileError, find_cluster_file, is_cluster_path
-
     try:
         file = find_cluster_file(argument, os.environ)
     except ClusterFileError:
@@ -101,8 +101,6 @@ def _find_service_cluster(argument: str, *, prefer_service: bool) -> Path | None
 
 
 def _are_all_clusters_the_services(is_installed_program: bool) -> bool:
-    from deployments.cli.cluster_files import discover_cluster_files
-
     left_out = list[Path]()
     own_files = discover_cluster_files(os.environ, lambda file, _problem: left_out.append(file))
     return (is_installed_program and os.geteuid() == 0) or (not own_files and any(map(is_service_file, left_out)))
@@ -145,8 +143,6 @@ def _resolve_file_parameters(context: click.Context) -> bool:
 
 def _become_service(*, keeps_user: bool) -> None:
     """The user's id stays as the saved one, with ``keeps_user``; the programs that this one starts don't get it."""
-    from tasks.base.local.invoking_user import InvokingUser, set_invoking_user
-
     service = pwd.getpwnam(ACCOUNT_NAME)
     user = InvokingUser(int(os.environ.get("SUDO_UID", 0)), int(os.environ.get("SUDO_GID", 0)), Path.cwd())
     environ = read_service_environment()

@@ -1,6 +1,6 @@
 """Flows that set up, monitor, change and remove a cluster."""
 
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from flows.declarations.options import (
     SNAPSHOT_SELECTOR_HELP,
@@ -19,9 +19,7 @@ from flows.declarations.options import (
 )
 from tasks.base.config.schedule import expand_hashed_cron
 from tasks.base.overrides import Override
-
-if TYPE_CHECKING:
-    from tasks.base.config.cluster import Cluster
+lazy from tasks.base.config.cluster import Cluster
 
 
 class PreflightCluster(FlowOptions):

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, dataclass_transf
 from tasks.base.messages import Command, Wording
 from tasks.base.overrides import Override
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # a dataclass evaluates its annotations, which would carry out a lazy import
     from tasks.base.config.cluster import Cluster, ClusterCapability
 
 

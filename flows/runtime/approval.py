@@ -15,6 +15,8 @@ from tasks.base.output.progress import emit
 from tasks.base.run import current_run
 from tasks.errors import NotConfirmed
 from tasks.machines.plans.model import Plan
+lazy from flows.runtime.prefect.schedules import describe_run_lateness
+lazy from flows.runtime.prefect.suspend import read_last_approval
 
 _UNNAMED = "an unnamed user"
 #: Leaves room for the second name in a record.
@@ -42,8 +44,6 @@ def build_approval_request(confirm: str, seconds: float, requested_by: str, reas
     expired = confirmation_expiry_reason() if confirm else ""
     if not current_run().deployed or (confirm and not expired):
         return None
-    from flows.runtime.prefect.suspend import read_last_approval
-
     return ApprovalRequest(seconds, name_requester(requested_by), reason, *read_last_approval(expired))
 
 
@@ -55,8 +55,6 @@ def confirmation_expiry_reason() -> str:
     """
     if not current_run().deployed:
         return ""
-    from flows.runtime.prefect.schedules import describe_run_lateness
-
     if current_run().attempt > 1:
         return "the confirmation has expired: it was valid only for the first attempt of this run"
     late = describe_run_lateness()

@@ -12,7 +12,9 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
+
+lazy from prefect import Flow
 
 from flows.declarations.options import FlowOptions
 from flows.runtime.approval_model import ApprovalNeeded
@@ -31,10 +33,8 @@ from tasks.errors import InputError
 from tasks.health.advice.failed_runs import REPAIR_FLOWS, record_failure
 from tasks.machines.parallel import start_in_daemon_thread
 from tasks.machines.ssh.pool import close_unused_connections, keep_connections_open
-
-if TYPE_CHECKING:
-    from prefect import Flow
-
+lazy from flows.runtime.overview import publish_backup_overview, update_overview
+lazy from flows.runtime.prefect.flow import build_prefect_flow
 
 #: Maximum seconds until a running flow publishes a snapshot that it has added or removed. That reads all stores.
 STORE_CHANGE_DELAY_SECONDS = 15.0
@@ -130,8 +130,6 @@ def _keep_overview_current(cluster: Cluster, *, is_monitor: bool = False) -> Ite
     def update(error: Exception | None) -> None:
         run = current_run()
         if run.has_ui and not run.was_interrupted and (run.changed or not is_monitor):
-            from flows.runtime.overview import update_overview  # takes time, and runs without Prefect don't need it
-
             update_overview(cluster, error)
 
     try:
@@ -154,8 +152,6 @@ def _publish_store_changes(cluster: Cluster) -> Iterator[None]:
     def publish_changes() -> None:
         while not ended.wait(STORE_CHANGE_DELAY_SECONDS):
             if run.unpublished_store_change.is_set():
-                from flows.runtime.overview import publish_backup_overview  # takes time, and most runs end earlier
-
                 run.unpublished_store_change.clear()
                 publish_backup_overview(cluster)
 
@@ -184,8 +180,6 @@ def cluster_flow[OptionsT: FlowOptions, ReportT: Report](
         direct_flow = DirectFlow(declared, function, check_options)
         if _skips_prefect.get():
             return cast("Flow[..., ReportT]", direct_flow)
-        from flows.runtime.prefect.flow import build_prefect_flow
-
         return build_prefect_flow(direct_flow)
 
     return decorate

@@ -14,6 +14,14 @@ from tasks.errors import Refused
 from tasks.health.repair import OBSTACLE_TEXTS, Obstacle, RepairSituation, find_repair_obstacle
 from tasks.health.replacements import read_replacements, record_replacement
 from tasks.health.verdict import Verdict
+lazy from flows.runtime.prefect.repairs import (
+    API_ERRORS,
+    end_waiting_repairs,
+    is_started_by_service,
+    read_repair_history,
+    resolve_failed_repair,
+    start_repair,
+)
 
 
 def prepare_repair(verdict: Verdict) -> str:
@@ -25,8 +33,6 @@ def prepare_repair(verdict: Verdict) -> str:
     advice, cluster = verdict.advice, verdict.observation.cluster
     if not current_run().deployed or not cluster.hosts:
         return ""
-    from flows.runtime.prefect.repairs import API_ERRORS, end_waiting_repairs, resolve_failed_repair, start_repair
-
     try:
         if advice.is_healthy:
             resolve_failed_repair()
@@ -65,8 +71,6 @@ def record_if_replaced(cluster: Cluster, options: AddMember | ReplaceMember) -> 
 def _is_started_by_service() -> bool:
     if not current_run().deployed:
         return False
-    from flows.runtime.prefect.repairs import is_started_by_service
-
     return is_started_by_service()
 
 
@@ -92,8 +96,6 @@ def _check_repair_is_due(cluster: Cluster, member: str) -> None:
 
 
 def _find_obstacle(verdict: Verdict) -> Obstacle | None:
-    from flows.runtime.prefect.repairs import read_repair_history
-
     evidence, now = verdict.observation.evidence, datetime.now(UTC)
     cluster, facts = evidence.cluster, evidence.state.facts
     is_paused, replacements = read_repair_history(cluster.name)

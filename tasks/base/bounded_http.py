@@ -2,10 +2,9 @@
 
 import threading
 from concurrent.futures import Future, wait
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    import httpx
+lazy import httpx
 
 #: Maximum size of an answer. The largest ones are etcd's metrics, with less than 1 MiB.
 MAX_RESPONSE_BYTES = 8 << 20
@@ -22,8 +21,6 @@ def read_response(client: httpx.Client, method: str, url: str, **options: Any) -
     Raises:
         httpx.HTTPError: The request failed or timed out, or the answer exceeds :data:`MAX_RESPONSE_BYTES`.
     """
-    import httpx
-
     client.headers["accept-encoding"] = "identity"
     client.event_hooks = {"response": [discard_redirect_body]}
     result = Future[httpx.Response]()
@@ -44,8 +41,6 @@ def read_response(client: httpx.Client, method: str, url: str, **options: Any) -
 
 
 def _read_body(response: httpx.Response) -> httpx.Response:
-    import httpx
-
     body = bytearray()
     for chunk in response.iter_raw():
         body += chunk
@@ -58,8 +53,6 @@ def _read_body(response: httpx.Response) -> httpx.Response:
 
 def discard_redirect_body(response: httpx.Response) -> None:
     """A hook for httpx, which would otherwise read and decompress the whole body of a redirect before it follows it."""
-    import httpx
-
     if response.has_redirect_location and isinstance(response.stream, httpx.SyncByteStream):
         response.stream.close()
         response.stream = httpx.ByteStream(b"")

@@ -16,10 +16,10 @@ import shlex
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
-if TYPE_CHECKING:
-    from pydantic_core.core_schema import CoreSchema, SerializationInfo
+lazy from pydantic_core import core_schema
+lazy from pydantic_core.core_schema import CoreSchema, SerializationInfo
 
 #: The ``cluster`` of a command that does not start with a cluster, such as ``serve``.
 NO_CLUSTER = ""
@@ -106,7 +106,6 @@ class Message:
     @classmethod
     def __get_pydantic_core_schema__(cls, _source: object, _handler: object) -> CoreSchema:
         """As a field of a model, a message is text in JSON. With ``round_trip=True``, it is its data."""
-        from pydantic_core import core_schema  # `etcd-flows --help` imports this module, and must not wait for that
 
         def serialize(message: object, info: SerializationInfo) -> Any:
             return message.to_data() if info.round_trip and isinstance(message, Message) else str(message)

@@ -5,6 +5,7 @@ import shlex
 from collections.abc import Collection, Iterator
 
 import click
+lazy from prefect.client.orchestration import get_client
 
 from deployments.cli.cluster_files import (
     cluster_file_directories,
@@ -23,6 +24,9 @@ from deployments.server.specs import RegistrationChange, build_git_pull_steps
 from tasks.base.output.blocks import Block, CommandLine, Headline, Notes
 from tasks.base.output.report import Report, ReportPart
 from tasks.errors import InputError, raise_if_errors
+lazy from deployments.server.automations import build_automation_specs
+lazy from deployments.server.notifications import register_automations
+lazy from deployments.server.register import plan_registration, register_deployments
 
 
 class DeploymentChange(ReportPart):
@@ -113,12 +117,6 @@ def run_deploy(
         raise InputError(f"there is no cluster file {unknown[0]}.yaml", remedy=f"use one of {', '.join(clusters)}")
     clusters = {name: cluster for name, cluster in clusters.items() if not named or name in named}
     url = configure_prefect_client()
-    from prefect.client.orchestration import get_client
-
-    from deployments.server.automations import build_automation_specs
-    from deployments.server.notifications import register_automations
-    from deployments.server.register import plan_registration, register_deployments
-
     state = "nothing was changed" if plan_only else REGISTRATION_INCOMPLETE
     with translate_api_errors(url, state), get_client(sync_client=True) as client:
         plan = plan_registration(

@@ -6,6 +6,8 @@ from datetime import UTC, datetime
 
 import click
 from pydantic_core import from_json
+lazy from prefect.client.orchestration import get_client
+lazy from prefect.variables import Variable
 
 from deployments.cli.cluster_files import load_cluster_with_secrets
 from deployments.cli.command_builder import CommandWithProgress, cluster_argument, json_option
@@ -20,6 +22,8 @@ from tasks.base.output.report import RenderOnly, Report
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.machines.ssh.shell import Shell, open_shell
 from tasks.operations.monitoring.programs import ALERTMANAGER, ProgramCli, get_program_cli
+lazy from flows.runtime.prefect.overview import update_overview_page
+lazy from flows.runtime.prefect.pauses import label_upcoming_runs, pause_variable_name
 
 _SILENCE_AUTHOR = "etcd-flows"
 
@@ -107,12 +111,6 @@ def _parse_end(text: str, now: datetime) -> datetime | None:
 
 def _pause_schedules(cluster: Cluster, end: datetime | None) -> None:
     url = configure_prefect_client()
-    from prefect.client.orchestration import get_client
-    from prefect.variables import Variable
-
-    from flows.runtime.prefect.overview import update_overview_page
-    from flows.runtime.prefect.pauses import label_upcoming_runs, pause_variable_name
-
     with translate_api_errors(url, "it is unknown whether scheduled runs are paused"):
         value = (end or datetime.now(UTC)).isoformat()
         Variable.set(pause_variable_name(cluster.name), value, tags=[cluster.name], overwrite=True)

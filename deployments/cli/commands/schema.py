@@ -24,6 +24,8 @@ from deployments.cli.command_builder import (
 from flows.declarations import FLOWS
 from tasks.base.output.errors import ErrorReport
 from tasks.base.output.report import Report
+lazy from flows.runtime.cluster_flow import get_direct_flow
+lazy from tasks.base.config.cluster_file import ClusterFile
 
 JsonSchema = dict[str, Any]
 
@@ -146,8 +148,6 @@ def _read_field_docstrings(owner: type) -> Iterator[tuple[str, str]]:
 
 
 def _find_report_classes(name: str) -> list[type[Report]]:
-    from flows.runtime.cluster_flow import get_direct_flow
-
     if name in _REPORTS:
         report_type = pkgutil.resolve_name(f"{__package__}.{_REPORTS[name]}")
         return list(get_args(report_type)) or [report_type]
@@ -162,8 +162,6 @@ def build_cluster_file_schema() -> JsonSchema:
     Every property has a description, an example, and a default unless it is required. Numbers, booleans and choices
     also accept ``${NAME}``, which only the loader can resolve.
     """
-    from tasks.base.config.cluster_file import ClusterFile
-
     schema = ClusterFile.model_json_schema(mode="validation")
     for group in (schema, *schema["$defs"].values()):
         group["title"] = group["title"].removesuffix("Section").removesuffix("Settings")

@@ -16,9 +16,9 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import FrameType
-from typing import TYPE_CHECKING
 
 import click
+lazy from prefect.client.orchestration import SyncPrefectClient, get_client
 
 from deployments.cli.cluster_files import (
     cluster_file_directories,
@@ -55,9 +55,10 @@ from tasks.base.polling import poll_for
 from tasks.base.proxy import exempt_from_proxy
 from tasks.data.snapshots.capture.withheld_uploads import list_encryption_choice_errors
 from tasks.errors import EtcdFlowsError, InputError
-
-if TYPE_CHECKING:
-    from prefect.client.orchestration import SyncPrefectClient
+lazy from deployments.server.automations import build_automation_specs
+lazy from deployments.server.notifications import register_automations
+lazy from deployments.server.register import plan_registration, register_deployments
+lazy from flows.runtime.prefect.overview import add_missing_lines, update_overview_page
 
 #: Seconds after which a start is called slow. The first one migrates a new database: 20 s on two cores.
 SLOW_START_SECONDS = 60.0
@@ -312,13 +313,6 @@ def _register(
         starts_first_checks: Whether clusters that were never checked are checked now. Not for a file that is added
             later: its cluster is usually built next, and the check would notify those on call.
     """
-    from prefect.client.orchestration import get_client
-
-    from deployments.server.automations import build_automation_specs
-    from deployments.server.notifications import register_automations
-    from deployments.server.register import plan_registration, register_deployments
-    from flows.runtime.prefect.overview import add_missing_lines, update_overview_page
-
     with translate_api_errors(url, REGISTRATION_INCOMPLETE), get_client(sync_client=True) as client:
         plan = plan_registration(client, clusters, options.pool)
         clusters = {name: cluster for name, cluster in clusters.items() if name not in plan.left}

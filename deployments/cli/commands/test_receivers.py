@@ -11,6 +11,7 @@ from tasks.base.output.blocks import Block, Headline
 from tasks.base.output.errors import ErrorDetails
 from tasks.base.output.report import Report
 from tasks.errors import EtcdFlowsError, InputError
+lazy from deployments.server.receivers import list_notified_receivers, send_test_message
 
 
 class ReceiverTestReport(Report):
@@ -41,8 +42,6 @@ def run_test_receivers(cluster_name: str, *, as_json: bool) -> int:
 
     The message is sent from this machine. In PagerDuty and Opsgenie, it opens an incident, which is closed immediately.
     """
-    from deployments.server.receivers import list_notified_receivers, send_test_message
-
     cluster = load_cluster_with_secrets(cluster_name)
     receivers = list_notified_receivers(cluster)
     if not receivers:

@@ -4,12 +4,16 @@ import difflib
 import logging
 import signal
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
 
 import click
 import httpx
 from pydantic_core import from_json
+lazy from prefect.client.orchestration import SyncPrefectClient, get_client
+lazy from prefect.client.schemas.filters import LogFilter, LogFilterFlowRunId, LogFilterLevel
+lazy from prefect.client.schemas.objects import FlowRun, WorkPoolStatus
+lazy from prefect.client.schemas.sorting import LogSort
 
 from deployments.cli.command_builder import CommandWithProgress, cluster_argument, json_option
 from deployments.cli.output import print_message, print_report
@@ -24,12 +28,10 @@ from tasks.base.output.blocks import Block, Text, Verbatim
 from tasks.base.output.report import RenderOnly, Report
 from tasks.base.polling import NO_TIMEOUT, poll_for
 from tasks.errors import EtcdFlowsError, InputError, Refused
-
-if TYPE_CHECKING:
-    from prefect.client.orchestration import SyncPrefectClient
-    from prefect.client.schemas.objects import FlowRun
-
-    from deployments.server.registered import RegisteredDeployment
+lazy from deployments.server.registered import RegisteredDeployment, read_registered_deployments
+lazy from flows.runtime.prefect.flow import DEGRADED_STATE, STATE_NAMES_BY_EXIT_CODE
+lazy from flows.runtime.prefect.logs import RESULT_LOGGER_NAME, STEP_LOGGER_NAME
+lazy from flows.runtime.prefect.suspend import AWAITING_APPROVAL_STATE
 
 #: Seconds between two requests for a run's state.
 _POLL_SECONDS = 1.0
@@ -50,8 +52,6 @@ class TriggerReport(Report):
     @property
     def exit_code(self) -> int:
         """The exit code of the run; 0 if it was only started."""
-        from flows.runtime.prefect.flow import STATE_NAMES_BY_EXIT_CODE
-
         if self.is_detached or self.is_completed:
             return 0
         return next((code for code, name in STATE_NAMES_BY_EXIT_CODE.items() if name == self.state), 1)
@@ -130,8 +130,6 @@ def run_trigger(
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         url = configure_prefect_client()
-        from prefect.client.orchestration import get_client
-
         with translate_api_errors(url), get_client(sync_client=True) as client:
             deployment = _find_deployment(client, flow, cluster_name)
             if "requested_by" in deployment.schema.get("properties", {}):
@@ -160,8 +158,6 @@ def run_trigger(
                     ) from error
     except KeyboardInterrupt:
         raise interruption from None
-    from flows.runtime.prefect.flow import DEGRADED_STATE
-
     state = run.state
     report = TriggerReport(
         run=str(run.id),
@@ -191,8 +187,6 @@ def _find_deployment(client: SyncPrefectClient, flow: str, cluster_name: str) ->
     Raises:
         InputError: There is no such flow, the cluster is not registered, or the flow is not deployed for it.
     """
-    from deployments.server.registered import read_registered_deployments
-
     flows = list(FLOWS_BY_NAME)
     if flow not in flows:
         similar = difflib.get_close_matches(flow, flows, 1)
@@ -232,12 +226,6 @@ def _start_run(client: SyncPrefectClient, deployment_id: UUID, parameters: dict[
 
 def _follow_run(client: SyncPrefectClient, run_id: UUID, *, quiet: bool) -> FlowRun:
     """Show the run's steps until it has ended, and then its report; that of a failed run is its state's message."""
-    from prefect.client.schemas.filters import LogFilter, LogFilterFlowRunId, LogFilterLevel
-    from prefect.client.schemas.sorting import LogSort
-
-    from flows.runtime.prefect.logs import RESULT_LOGGER_NAME, STEP_LOGGER_NAME
-    from flows.runtime.prefect.suspend import AWAITING_APPROVAL_STATE
-
     log_filter = LogFilter(flow_run_id=LogFilterFlowRunId(any_=[run_id]), level=LogFilterLevel(ge_=logging.INFO))
     offset, last_status, had_ended = 0, "", False
     for _ in poll_for(NO_TIMEOUT, interval=_POLL_SECONDS):
@@ -268,8 +256,6 @@ def _follow_run(client: SyncPrefectClient, run_id: UUID, *, quiet: bool) -> Flow
 
 def _describe_missing_worker(client: SyncPrefectClient, run: FlowRun) -> str:
     """Return why no worker can start a run, and what to do; empty if a worker is ready."""
-    from prefect.client.schemas.objects import WorkPoolStatus
-
     pool = run.work_pool_name and client.read_work_pool(run.work_pool_name)
     if not pool or pool.status == WorkPoolStatus.READY:
         return ""

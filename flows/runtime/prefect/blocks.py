@@ -6,6 +6,12 @@ from functools import cache
 from typing import cast
 
 from pydantic_core import from_json
+lazy import httpx
+lazy from prefect.blocks.system import Secret
+lazy from prefect.client.orchestration import get_client
+lazy from prefect.exceptions import ObjectNotFound
+lazy from prefect.settings import PREFECT_API_URL
+lazy from pydantic import SecretStr
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message
@@ -45,13 +51,6 @@ def read_secret_block(name: str) -> str:
 
 def _block(name: str, new: str | None = None, *, kind: str = "secret", field: str = "value") -> object:
     """A field of a block, None if it does not exist; with ``new``, a Secret block is created or replaced first."""
-    import httpx
-    from prefect.blocks.system import Secret
-    from prefect.client.orchestration import get_client
-    from prefect.exceptions import ObjectNotFound
-    from prefect.settings import PREFECT_API_URL
-    from pydantic import SecretStr
-
     if not PREFECT_API_URL.value():  # Prefect would start a server, without a password
         raise InputError(
             f"the Prefect Secret block {name!r} can't be used: no Prefect API is configured",

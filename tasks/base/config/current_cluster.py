@@ -7,13 +7,10 @@ the helpers in :mod:`tasks.machines.parallel` do.
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING
 
 from tasks.base.config.retries import RetrySettings
 from tasks.base.messages import name_cluster_in_commands
-
-if TYPE_CHECKING:
-    from tasks.base.config.cluster import Cluster
+lazy from tasks.base.config.cluster import Cluster
 
 _cluster: ContextVar[Cluster | None] = ContextVar("cluster", default=None)
 

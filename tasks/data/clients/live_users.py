@@ -1,7 +1,6 @@
 """Reads and changes the users and roles of a running cluster."""
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.secrets import Secret
@@ -9,9 +8,7 @@ from tasks.data.clients.declared_users import UserChanges, diff_users
 from tasks.data.cluster.state import ClusterState
 from tasks.machines.etcd.users import AuthSetup, PasswordMatch, Permission, list_auth_requests
 from tasks.machines.hosts.facts import HostFacts
-
-if TYPE_CHECKING:
-    from tasks.machines.etcd.client import EtcdClient
+lazy from tasks.machines.etcd.client import EtcdClient
 
 
 def is_auth_enabled(state: ClusterState) -> bool:

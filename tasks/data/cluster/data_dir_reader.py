@@ -11,7 +11,6 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from tasks.base.config.cluster import Cluster, Host
 from tasks.base.config.release import ReleaseSpec
@@ -53,9 +52,7 @@ from tasks.machines.releases.etcd_versions import minor_version_of, parse_versio
 from tasks.machines.ssh.shell import Shell
 from tasks.machines.timelines.previous_copies import DataDirProblem
 from tasks.machines.timelines.record import Timeline
-
-if TYPE_CHECKING:
-    from tasks.machines.etcd.client import EtcdClient
+lazy from tasks.machines.etcd.client import EtcdClient
 
 
 @dataclass(frozen=True)

@@ -14,6 +14,8 @@ from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from typing import Literal, NamedTuple
 
+lazy import httpx
+
 from tasks.base.bounded_http import read_response
 from tasks.base.config.cluster import Cluster, Host, is_ip_address
 from tasks.base.findings import Finding
@@ -303,8 +305,6 @@ def _find_source_address(source: Host, target: Host) -> str:
 
 
 def _request_version(source: Host, target: Host) -> Handshake:
-    import httpx
-
     try:
         with open_peer_port(source, target.peer_url) as client:
             read_response(client, "GET", "/version", headers={"padding": "0" * _LARGE_REQUEST_BYTES})

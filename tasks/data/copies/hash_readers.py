@@ -4,7 +4,6 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from tasks.base.config.cluster import Cluster
 from tasks.data.copies.data_copy import DataCopy
@@ -17,9 +16,7 @@ from tasks.data.snapshots.verify.temporary_member import local_scratch_directory
 from tasks.errors import EtcdFlowsError
 from tasks.machines.etcd.members import HashKV
 from tasks.machines.install.download import fetch_worker_tools
-
-if TYPE_CHECKING:
-    from tasks.machines.etcd.client import EtcdClient
+lazy from tasks.machines.etcd.client import EtcdClient
 
 #: Returns the hash of one copy's data at a revision; None if it has no such revision, or can't be asked.
 HashReader = Callable[[int], HashKV | None]

@@ -16,6 +16,12 @@ from pathlib import Path
 from typing import Any
 
 import yaml
+lazy from cryptography.exceptions import InvalidTag
+lazy from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
+lazy from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+lazy from cryptography.hazmat.primitives.padding import PKCS7
+lazy from nacl.exceptions import CryptoError
+lazy from nacl.secret import SecretBox
 
 from tasks.base.untrusted_input import to_printable_text
 from tasks.data.snapshots.database.bolt_file import BoltFile
@@ -209,13 +215,6 @@ def _can_read(key: EncryptionKey, stored: StoredValue) -> bool:
 
 def decrypt_value(key: EncryptionKey, etcd_key: bytes, value: bytes) -> bytes | None:
     """Return the object in an encrypted value; None if it was not encrypted with this key."""
-    from cryptography.exceptions import InvalidTag
-    from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
-    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-    from cryptography.hazmat.primitives.padding import PKCS7
-    from nacl.exceptions import CryptoError
-    from nacl.secret import SecretBox
-
     data = value.removeprefix(f"k8s:enc:{key.provider}:v1:{key.name}:".encode())
     try:
         if key.provider == "aesgcm":

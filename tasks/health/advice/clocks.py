@@ -3,7 +3,8 @@
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING
+
+lazy from cryptography import x509
 
 from tasks.base.next_steps import NextStep
 from tasks.data.cluster.clocks import CORRECT_CLOCKS, describe_clock_offsets, find_clock_offsets
@@ -12,9 +13,6 @@ from tasks.health.advice.model import Advice
 from tasks.health.advice.steps import join_names, start_steps
 from tasks.machines.pki.certificates import parse_pem_certificates
 from tasks.machines.pki.renewal import host_cert_path
-
-if TYPE_CHECKING:
-    from cryptography import x509
 
 
 def advise_on_wrong_clocks(evidence: Evidence) -> Advice | None:

@@ -4,6 +4,7 @@ import ssl
 from collections.abc import Iterator
 
 from pydantic_core import from_json
+lazy import httpx
 
 from tasks.base.bounded_http import read_response
 from tasks.base.config.cluster import Host, MemberEndpoint
@@ -33,8 +34,6 @@ def _members_before_3_6(observation: Observation) -> Iterator[tuple[list[Host | 
 
 def _v2_key_findings(members: list[Host | MemberEndpoint]) -> Iterator[Finding]:
     """Ask the members until one serves the v2 API: all have the same keys, but each has its own flags."""
-    import httpx
-
     for member in members:
         try:
             with open_client_port(member) as client:

@@ -3,7 +3,8 @@
 import ssl
 import time
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING
+
+lazy import httpx
 
 from tasks.base.bounded_http import read_response
 from tasks.base.config.cluster import Host, MemberEndpoint
@@ -12,9 +13,6 @@ from tasks.machines.etcd.endpoints import open_endpoint_http_client
 from tasks.machines.etcd.health import MemberMetrics, load_key_pair_from_host, scrape_member_metrics
 from tasks.machines.hosts.kinds import get_host_kind
 from tasks.machines.ssh.tunnel import open_http_client_via_host
-
-if TYPE_CHECKING:
-    import httpx
 
 _TIMEOUT_SECONDS = 10.0
 #: How often a request is timed. The fastest time counts, so that a busy moment does not decide.
@@ -47,8 +45,6 @@ def scrape_client_port_metrics(host: Host) -> MemberMetrics:
     Raises:
         HostError: The member does not serve them there, or its host is unreachable or does not allow forwarding.
     """
-    import httpx
-
     try:
         with open_client_port(host) as client:
             return scrape_member_metrics(host.name, client)
@@ -65,8 +61,6 @@ def measure_read_delay(member: Host | MemberEndpoint) -> float:
     Raises:
         HostError: The member does not serve these pages or is unhealthy, or its host does not allow forwarding.
     """
-    import httpx
-
     try:
         with open_client_port(member) as client:
             own_seconds = _time_request(client, "/version")

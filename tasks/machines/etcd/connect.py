@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from tasks.base.config.cluster import Cluster, Host, MemberEndpoint
 from tasks.base.messages import Command, Message, Wording
@@ -41,9 +41,7 @@ from tasks.machines.pki.tls_files import check_tls_files
 from tasks.machines.ssh.link_speed import is_worth_compressing
 from tasks.machines.ssh.shell import ScriptGuard, Shell
 from tasks.machines.ssh.tunnel import open_ssh_tunnel
-
-if TYPE_CHECKING:
-    from tasks.machines.etcd.client import EtcdClient
+lazy from tasks.machines.etcd.client import EtcdClient, connect_etcd
 
 MemberAddress = Host | MemberEndpoint
 #: Seconds in which a member that has a quorum completes a read.
@@ -77,8 +75,6 @@ def connect_endpoint(
     Args:
         tunnel: Unix socket that leads to the endpoint.
     """
-    from tasks.machines.etcd.client import connect_etcd
-
     certificate = endpoint.certificate
     check_client_cert_not_expired(certificate, endpoint.name)
     ca, cert, key = (certificate.ca, certificate.cert, certificate.key) if certificate else (None, None, None)

@@ -7,8 +7,9 @@ import socket
 import ssl
 from contextlib import suppress
 from datetime import datetime
-from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
+
+lazy import httpx
 
 from tasks.base.config.cluster import Cluster, MemberEndpoint
 from tasks.errors import CommandFailed, EtcdFlowsError, PkiError
@@ -22,9 +23,6 @@ from tasks.machines.pki.client import create_tls_context
 from tasks.machines.pki.serial_numbers import parse_der_certificate
 from tasks.machines.pki.tls_files import check_tls_files
 
-if TYPE_CHECKING:
-    import httpx
-
 _TIMEOUT_SECONDS = 10.0
 _CERTIFICATE_REMEDY = "correct client_certificate in the cluster file"
 
@@ -35,7 +33,6 @@ def open_endpoint_http_client(endpoint: MemberEndpoint, url: str) -> httpx.Clien
     Raises:
         PkiError: That certificate can't be used.
     """
-    import httpx
 
     def set_server_name(request: httpx.Request) -> None:
         if endpoint.certificate and endpoint.certificate.server_name:
@@ -56,8 +53,6 @@ def scrape_endpoint_metrics(endpoint: MemberEndpoint) -> MemberMetrics:
     Raises:
         CommandFailed: It serves none at that URL.
     """
-    import httpx
-
     try:
         with open_endpoint_http_client(endpoint, endpoint.scrape_url) as client:
             return scrape_member_metrics(endpoint.name, client)

@@ -1,15 +1,11 @@
 """Requests for keys that any member can answer: if one does not respond, the next one is asked."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from tasks.base.polling import poll_for
 from tasks.errors import TransientHostError
-
-if TYPE_CHECKING:
-    from tasks.machines.etcd.client import EtcdClient
-    from tasks.machines.etcd.rpc import KeyPage
-
+lazy from tasks.machines.etcd.client import EtcdClient
+lazy from tasks.machines.etcd.rpc import KeyPage
 
 #: Seconds for which a request is retried, on one member after the other: an election takes a few seconds.
 REQUEST_RETRY_SECONDS = 30.0

@@ -8,7 +8,9 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+
+lazy import httpx
+lazy from prometheus_client.parser import text_string_to_metric_families
 
 from tasks.base.bounded_http import read_response
 from tasks.base.config.cluster import Host
@@ -24,9 +26,6 @@ from tasks.machines.hosts.kinds import get_host_kind, see_log_remedy
 from tasks.machines.parallel import in_thread, run_on_hosts
 from tasks.machines.ssh.shell import Shell
 from tasks.machines.ssh.tunnel import open_http_client_via_host
-
-if TYPE_CHECKING:
-    import httpx
 
 #: Minimum space that makes a defragmentation worth a restart, as a share of the file and in bytes.
 DEFRAG_MIN_FREE_RATIO, DEFRAG_MIN_FREE_BYTES = 0.5, 100 << 20
@@ -115,8 +114,6 @@ def scrape_host_metrics(host: Host) -> MemberMetrics:
         HostError: The host is unreachable, or does not allow forwarding.
         CommandFailed: The member does not respond.
     """
-    import httpx
-
     no_tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # httpx would read all CAs of the system, in 0.1 s
     try:
         with open_http_client_via_host(host, host.metrics_url, no_tls, 10) as client:
@@ -147,8 +144,6 @@ def parse_member_metrics(name: str, text: str) -> MemberMetrics:
 
 
 def _parse_samples(text: str) -> MemberMetrics:
-    from prometheus_client.parser import text_string_to_metric_families
-
     fsync_counts = dict[float, float]()
     values = defaultdict[str, float](float)
     applied_compactions = 0.0

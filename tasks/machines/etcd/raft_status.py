@@ -4,6 +4,7 @@ import ssl
 from dataclasses import dataclass
 
 from pydantic_core import from_json
+lazy import httpx
 
 from tasks.base.bounded_http import read_response
 from tasks.base.config.cluster import Host, MemberEndpoint
@@ -33,8 +34,6 @@ def read_raft_member_ids(member: Host | MemberEndpoint) -> frozenset[str]:
         HostError: The member does not serve it there, or its host is unreachable or does not allow forwarding.
         PkiError: The client certificate of an endpoint can't be used.
     """
-    import httpx
-
     try:
         with open_client_port(member) as client:
             response = read_response(client, "GET", _PATH)

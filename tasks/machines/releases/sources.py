@@ -11,11 +11,15 @@ from pathlib import Path
 from typing import IO
 from urllib.parse import urlsplit
 
+lazy import certifi
+lazy import httpx
+
 from tasks.base.backoff import make_backoff
 from tasks.base.bounded_http import MAX_RESPONSE_BYTES, discard_redirect_body
 from tasks.base.config.release import RELEASES_VARIABLE
 from tasks.base.output.progress import ProgressMeter, warn_about_retry
 from tasks.errors import ReleaseError
+lazy from tasks.machines.releases.proxy_transport import ProxyTransport
 
 _ATTEMPTS = 5
 _FIRST_WAIT = 0.5  # seconds; doubled each time
@@ -223,10 +227,6 @@ def _missing_file_error(location: str, product_key: str) -> ReleaseFileMissing:
 
 def _download_chunks(url: str, product_key: str) -> Iterator[tuple[bytes, int | None]]:
     # "identity" and raw bytes: some servers declare a .tar.gz as "gzip encoded", but it must not be decompressed here.
-    import httpx
-
-    from tasks.machines.releases.proxy_transport import ProxyTransport
-
     timeout = httpx.Timeout(_READ_TIMEOUT, connect=_CONNECT_TIMEOUT)
     headers = {"accept-encoding": "identity", "user-agent": "etcd-flows"}
     try:
@@ -274,8 +274,6 @@ def _make_tls_context() -> ssl.SSLContext:
     """The machine's trust store, including the site's own CA; SSL_CERT_FILE and SSL_CERT_DIR replace it."""
     context = ssl.create_default_context()
     if not context.cert_store_stats()["x509_ca"] and not context.get_ca_certs():
-        import certifi
-
         context.load_verify_locations(certifi.where())  # for machines without any, such as minimal containers
     return context
 

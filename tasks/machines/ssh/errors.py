@@ -11,6 +11,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache
 
+lazy import paramiko
+
 from tasks.base.config.current_cluster import get_current_cluster
 from tasks.base.local.service_account import is_service_account
 from tasks.base.messages import Command, Message, Wording
@@ -197,8 +199,6 @@ def _protocol_error(error: BaseException, target: SshTarget) -> EtcdFlowsError:
 @cache
 def _error_builders() -> tuple[tuple[type[BaseException], Callable[..., EtcdFlowsError]], ...]:
     """Return the function that builds our error for each type of exception; the first match counts."""
-    import paramiko
-
     return (
         (ProcessTimedOut, _command_timeout_error),
         (ConnectionLost, _connection_lost_error),

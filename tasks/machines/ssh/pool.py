@@ -9,19 +9,16 @@ import contextlib
 import threading
 from collections.abc import Hashable, Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from tasks.base.config.cluster import Host
 from tasks.base.config.secrets import SecretRef, resolve_secret
 from tasks.base.contact import forget_contacts, get_contact
 from tasks.base.output.progress import report_if_slow
 from tasks.machines.ssh.errors import is_transient_host_error
+lazy from tasks.machines.ssh.connection import VerifiedConnection, build_ssh_login
+lazy from tasks.machines.ssh.openssh import OpenSshConnection
 
-if TYPE_CHECKING:
-    from tasks.machines.ssh.connection import VerifiedConnection
-    from tasks.machines.ssh.openssh import OpenSshConnection
-
-    SshConnection = VerifiedConnection | OpenSshConnection
+type SshConnection = VerifiedConnection | OpenSshConnection
 
 RECONNECT_AFTER_BYTES = 256 * 1024 * 1024  # bytes
 
@@ -29,11 +26,7 @@ RECONNECT_AFTER_BYTES = 256 * 1024 * 1024  # bytes
 def create_ssh_connection(host: Host) -> SshConnection:
     """Return a connection that is not open yet: OpenSSH's for a host with an alias, otherwise Fabric's."""
     if host.ssh.alias:
-        from tasks.machines.ssh.openssh import OpenSshConnection
-
         return OpenSshConnection(host.name, host.ssh)
-    from tasks.machines.ssh.connection import VerifiedConnection, build_ssh_login
-
     return VerifiedConnection(build_ssh_login(host))
 
 

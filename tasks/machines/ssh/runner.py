@@ -11,14 +11,13 @@ import subprocess
 import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
+
+lazy import paramiko
 
 from tasks.base.polling import poll_for
 from tasks.machines.ssh.errors import MAX_OUTPUT_BYTES, ConnectionLost, OutputLimitExceeded, ProcessTimedOut
 from tasks.machines.ssh.scripts import WaitForOutput
-
-if TYPE_CHECKING:
-    import paramiko
 
 _READ_BYTES = 64 * 1024
 RESPONSE_SECONDS = 5.0  # after a timeout, to find out whether the host still responds
@@ -99,8 +98,6 @@ class RemoteProcess:
 
         If it does not respond, or if the report was delayed until now, the network was interrupted.
         """
-        import paramiko
-
         ended: bool = self.ended()
         try:
             self._transport.open_session(timeout=RESPONSE_SECONDS).close()

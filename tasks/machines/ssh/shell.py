@@ -19,6 +19,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
+lazy import paramiko
+
 from tasks.base.config.cluster import Host
 from tasks.errors import (
     AccessDenied,
@@ -34,6 +36,7 @@ from tasks.machines.ssh.errors import SshTarget, classify_ssh_error
 from tasks.machines.ssh.pool import PooledConnection, close_all_connections, reserve_connection, watch_host
 from tasks.machines.ssh.runner import LocalProcess, ProcessResult, run_process
 from tasks.machines.ssh.scripts import EXIT_SCRIPT_INCOMPLETE, FileWrite, build_write_files_script
+lazy from tasks.machines.ssh.connection import build_ssh_login
 
 __all__ = ["FileWrite", "ScriptOutput", "Shell", "close_all_connections", "open_shell"]
 
@@ -215,8 +218,6 @@ class Shell:
     def _run_over_ssh(
         self, connection: PooledConnection, command: str, counted_stdin: _CountedInput, timeout: float
     ) -> ProcessResult:
-        import paramiko
-
         reused = connection.link is not None
         try:
             return run_process(connection.ensure_connected(self.host).create_process(), command, counted_stdin, timeout)
@@ -232,8 +233,6 @@ class Shell:
             return SshTarget(self.host.name, "local")
         if self.host.ssh.alias:
             return SshTarget(self.host.name, self.host.ssh.alias)
-        from tasks.machines.ssh.connection import build_ssh_login
-
         return build_ssh_login(self.host).target
 
     def _check_exit_code(self, output: ScriptOutput, timeout: float, check: bool, what: str) -> None:

@@ -11,17 +11,15 @@ import tempfile
 import threading
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
+
+lazy import httpx
+lazy import paramiko
 
 from tasks.base.config.cluster import Host
 from tasks.errors import AccessDenied, HostUnreachable
 from tasks.machines.ssh.pool import RECONNECT_AFTER_BYTES, create_ssh_connection
-
-if TYPE_CHECKING:
-    import httpx
-    import paramiko
-
-    from tasks.machines.ssh.pool import SshConnection
+lazy from tasks.machines.ssh.pool import SshConnection
 
 _CHUNK_BYTES = 64 << 10
 
@@ -56,8 +54,6 @@ def open_http_client_via_host(
     Raises:
         AccessDenied: The host's sshd does not allow forwarding.
     """
-    import httpx
-
     base_url = httpx.URL(url)
     with contextlib.ExitStack() as stack:
         path = None

@@ -12,6 +12,9 @@ from datetime import datetime
 from pathlib import Path
 from typing import Literal
 
+lazy from prometheus_client import CollectorRegistry, Gauge, generate_latest
+lazy from prometheus_client.parser import text_string_to_metric_families
+
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.monitoring import TEXTFILE_DIRECTORY
 from tasks.base.local import state_dir as store
@@ -332,9 +335,6 @@ def metrics_textfile_path(cluster_name: str) -> str:
 
 def render_metrics_textfile(cluster_name: str, samples: Iterable[MetricSample]) -> str:
     """Text of the file, in a stable order."""
-    # It is imported here, and in parse_metrics_textfile(): that takes 40 ms, and most backups publish no metrics.
-    from prometheus_client import CollectorRegistry, Gauge, generate_latest
-
     registry, all_samples = CollectorRegistry(), tuple(samples)
     for family in METRIC_FAMILIES:
         series = sorted((sample.labels, sample.value) for sample in all_samples if sample.name == family.name)
@@ -352,8 +352,6 @@ def parse_metrics_textfile(text: str) -> tuple[MetricSample, ...]:
     Raises:
         ValueError: The text is not in Prometheus's format.
     """
-    from prometheus_client.parser import text_string_to_metric_families
-
     return tuple(
         MetricSample(
             sample.name,

@@ -6,9 +6,10 @@ Sources: grafana.com/docs/grafana/latest, "HTTP API" (data source, folder/dashbo
 import shlex
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from pydantic_core import from_json
+lazy import httpx
 
 from tasks.base.bounded_http import read_response
 from tasks.base.config.cluster import Host
@@ -29,9 +30,6 @@ from tasks.operations.monitoring.grafana import (
 )
 from tasks.operations.monitoring.programs import GRAFANA, pending_reload_path
 from tasks.operations.monitoring.verification import POLL_SECONDS, scrape_targets_query
-
-if TYPE_CHECKING:
-    import httpx
 
 _VERIFICATION_SECONDS = 120.0
 _REQUEST_SECONDS = 30.0
@@ -102,8 +100,6 @@ class VerifyGrafana(PlainAction):
         emit("warning", f"Grafana had another password for {GRAFANA_ADMIN_USER}: it was reset", host=shell.host.name)
 
     def _find_problems(self, shell: Shell, password: bytes) -> tuple[str, ...]:
-        import httpx
-
         try:
             with open_http_client_via_host(shell.host, self.url, False, _REQUEST_SECONDS) as client:
                 client.auth = httpx.BasicAuth(GRAFANA_ADMIN_USER, password)

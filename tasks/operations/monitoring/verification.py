@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 
 from pydantic_core import from_json
+lazy import httpx
 
 from tasks.base.bounded_http import read_response
 from tasks.base.config.cluster import Cluster, Host
@@ -333,8 +334,6 @@ def probe_health_endpoints(cluster: Cluster, monitor_host: Host, files: ClientCe
 
 
 def _probe_member(host: Host, monitor_host: Host, files: ClientCertificate) -> str | None:
-    import httpx
-
     url = host.scrape_url
     try:
         verify = (

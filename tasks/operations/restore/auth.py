@@ -6,15 +6,13 @@ They are those of the restored data. :mod:`tasks.operations.restore.previous_aut
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from tasks.base.messages import Message, Options, Wording
 from tasks.base.overrides import Override
 from tasks.errors import Refused
 from tasks.machines.etcd.members import UNUSED_AUTH, AuthStatus
-
-if TYPE_CHECKING:  # `snapshots fetch` starts faster without the code for hosts
-    from tasks.operations.restore.source import RestoreSource
+lazy from tasks.operations.restore.source import RestoreSource
 
 #: ``turned-off``: authentication was enabled. ``reverted``: changes of users or roles are lost; ``unknown``: maybe.
 AuthLoss = Literal["turned-off", "reverted", "unknown"]

@@ -4,7 +4,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
-from typing import TYPE_CHECKING
 
 from tasks.base.config.clients import API_SERVER_CLIENT
 from tasks.base.config.cluster import Cluster
@@ -21,9 +20,7 @@ from tasks.machines.etcd.connect import connect_to_members
 from tasks.machines.etcd.users import AuthSetup
 from tasks.machines.plans.model import Phase, RunContext, Step
 from tasks.machines.plans.phases import ClusterPhase
-
-if TYPE_CHECKING:
-    from tasks.machines.etcd.client import EtcdClient
+lazy from tasks.machines.etcd.client import EtcdClient
 
 
 @dataclass(frozen=True)

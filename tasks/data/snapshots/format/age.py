@@ -6,6 +6,8 @@ each 64 KiB or less, and processes about 700 MiB per second.
 
 from collections.abc import Callable, Iterable
 
+lazy import pyrage
+
 from tasks.base.messages import Message, Options
 from tasks.data.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
 from tasks.errors import DecryptionError
@@ -48,8 +50,6 @@ def age_encrypt(chunks: Iterable[bytes], keys: EncryptionKeys, write: ByteWriter
 
     Exceptions from ``chunks`` and ``write`` are raised unchanged.
     """
-    import pyrage  # takes time, and many clusters encrypt nothing
-
     stream = _CallbackStream(chunks, write)
     try:
         pyrage.encrypt_io(
@@ -67,8 +67,6 @@ def age_decrypt(chunks: Iterable[bytes], keys: DecryptionKeys | None, write: Byt
     Raises:
         DecryptionError: The key is wrong, or bytes were changed, removed, moved or added.
     """
-    import pyrage
-
     stream, identities = _CallbackStream(chunks, write), keys.identities if keys else ()
     try:
         pyrage.decrypt_io(stream, stream, identities or [pyrage.x25519.Identity.generate()])

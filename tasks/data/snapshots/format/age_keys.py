@@ -2,14 +2,12 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+
+lazy import pyrage
 
 from tasks.base.config.secrets import Secret, resolve_secret
 from tasks.base.config.snapshots import SnapshotSettings
 from tasks.errors import InputError, UploadWithheld
-
-if TYPE_CHECKING:
-    import pyrage  # takes time, so it is imported only for encrypted snapshots
 
 _SECRET_PREFIX = "AGE-SECRET-KEY-1"  # noqa: S105 - the start of every secret key
 
@@ -25,8 +23,6 @@ class EncryptionKeys:
     recipients: tuple[str, ...]  # public keys, `age1...`; they can't decrypt
 
     def __post_init__(self) -> None:
-        import pyrage
-
         for recipient in self.recipients:
             try:
                 pyrage.x25519.Recipient.from_str(recipient)
@@ -56,8 +52,6 @@ class DecryptionKeys:
         Raises:
             InputError: The text is not a list of secret age keys.
         """
-        import pyrage
-
         lines = [line.strip() for line in self.identity.reveal().splitlines()]
         key_lines = [line for line in lines if line and not line.startswith("#")]
         try:

@@ -15,7 +15,14 @@ from concurrent.futures import Future
 from contextlib import AbstractContextManager, suppress
 from datetime import UTC
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy import requests
+lazy from azure.core import MatchConditions
+lazy from azure.core.credentials import TokenCredential
+lazy from azure.identity import DefaultAzureCredential
+lazy from azure.storage.blob import BlobClient, BlobProperties, ContainerClient
+lazy from requests import Response
 
 from tasks.base.config.secrets import resolve_secret
 from tasks.base.config.snapshots import AzureSettings
@@ -26,11 +33,6 @@ from tasks.data.snapshots.stores.connections import find_ca_bundle
 from tasks.data.snapshots.stores.retries import ReadPosition, retry_request
 from tasks.errors import StoreMissing
 from tasks.machines.parallel import ContextThreadPool
-
-if TYPE_CHECKING:
-    from azure.core.credentials import TokenCredential
-    from azure.storage.blob import BlobClient, BlobProperties, ContainerClient
-    from requests import Response
 
 #: Bytes of each request for data. A blob has at most 50,000 blocks, so 195 GiB fit.
 BLOCK_BYTES = 4 << 20
@@ -87,8 +89,6 @@ class AzureBackend(StoreBackend):
         if position.offset and (stored := self.head(key)) and position.offset >= stored.bytes:
             return
         with self.translate_errors(f"read {key}"):
-            from azure.core import MatchConditions
-
             same_blob: dict[str, Any] = {"etag": position.etag, "match_condition": MatchConditions.IfNotModified}
             blob = self.get_blob_client(key)
             download = blob.download_blob(offset=position.offset or None, **(same_blob if position.etag else {}))
@@ -138,9 +138,6 @@ class AzureBackend(StoreBackend):
 
 
 def _make_container_client(settings: AzureSettings) -> ContainerClient:
-    import requests
-    from azure.storage.blob import ContainerClient
-
     session = requests.Session()
     session.headers["Accept-Encoding"] = "identity"
     session.hooks["response"].append(_read_bounded_body)
@@ -161,8 +158,6 @@ def _make_container_client(settings: AzureSettings) -> ContainerClient:
 
 def _read_bounded_body(response: Response, **_options: object) -> None:
     """A hook for requests. Azure's library reads each body whole, and decompresses it if the blob's writer says so."""
-    import requests
-
     response.raw.headers.discard("Content-Encoding")
     reader, body = requests.Response(), io.BytesIO()
     reader.raw, response.raw = response.raw, body
@@ -179,8 +174,6 @@ def _load_credential(settings: AzureSettings) -> dict[str, str] | str | TokenCre
         return {"account_name": settings.account, "account_key": resolve_secret(settings.account_key).reveal()}
     if settings.sas_token:
         return resolve_secret(settings.sas_token).reveal()
-    from azure.identity import DefaultAzureCredential
-
     return DefaultAzureCredential()
 
 

@@ -12,6 +12,12 @@ from datetime import UTC, datetime
 from typing import Any
 from urllib.parse import quote, urlencode, urlsplit
 
+lazy import boto3.session
+lazy import botocore.session
+lazy from botocore.config import Config
+lazy from botocore.exceptions import ClientError
+lazy from botocore.utils import parse_timestamp
+
 from tasks.base.config.secrets import resolve_secret
 from tasks.base.config.snapshots import S3Settings
 from tasks.data.snapshots.stores.connections import find_ca_bundle
@@ -55,10 +61,6 @@ def make_s3_client(settings: S3Settings, credentials: dict[str, str]) -> Any:
         StoreError: The CA file can't be used.
         botocore.exceptions.BotoCoreError: The profile does not exist, or the region is invalid.
     """
-    import boto3.session
-    import botocore.session
-    from botocore.config import Config
-
     botocore_session = botocore.session.Session(profile=settings.profile)
     botocore_session.get_component("response_parser_factory").set_parser_defaults(timestamp_parser=parse_s3_timestamp)
     _forget_other_services(botocore_session)
@@ -109,8 +111,6 @@ def _forget_other_services(session: Any) -> None:
 
 def parse_s3_timestamp(value: Any) -> datetime:
     """Parse a time in a response. botocore's own parser takes two seconds for a listing of 10,000 objects."""
-    from botocore.utils import parse_timestamp
-
     if isinstance(value, str) and value.endswith("Z") and value[:2] == "20":
         with suppress(ValueError):
             return datetime.fromisoformat(value)
@@ -163,8 +163,6 @@ class S3Bucket:
         Args:
             operation: The operation as boto3 calls it (``put_object``).
         """
-        from botocore.exceptions import ClientError
-
         client = self._get_client()
         try:
             response: dict[str, Any] = getattr(client, operation)(Bucket=self.settings.bucket, **params)
@@ -194,8 +192,6 @@ class S3Bucket:
 
     def head(self, key: str) -> dict[str, Any] | None:
         """Return the response to HeadObject, or None if the object does not exist."""
-        from botocore.exceptions import ClientError
-
         with self.translate_errors(f"check {key}"):
             try:
                 return self.call("head_object", Key=self.full_key(key))
@@ -298,8 +294,6 @@ def _request_remaining_bytes(
     bucket: S3Bucket, key: str, position: int, etag: str, version: str
 ) -> dict[str, Any] | None:
     """Request the rest of an object; None if nothing is left."""
-    from botocore.exceptions import ClientError
-
     params = {"IfMatch": etag} if etag else {}
     if version:
         params["VersionId"] = version

@@ -12,6 +12,10 @@ from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from typing import Any
 
+lazy from botocore.exceptions import BotoCoreError, ClientError
+lazy from botocore.parsers import ResponseParserError
+lazy from urllib3.exceptions import HTTPError
+
 from tasks.base.messages import Command, Message, Wording
 from tasks.data.snapshots.stores.connections import CONNECTION_EXPLANATIONS, ErrorExplanation, find_explanation
 from tasks.errors import InputError, StoreConflict, StoreCorrupt, StoreError, StoreMissing, StoreUnavailable
@@ -164,10 +168,6 @@ def translate_s3_errors(location: dict[str, str], action: str) -> Iterator[None]
         location: Values for the placeholders ``store``, ``bucket``, ``endpoint`` and ``region`` in explanations.
         action: The operation, as in "can't DOING".
     """
-    from botocore.exceptions import BotoCoreError, ClientError
-    from botocore.parsers import ResponseParserError
-    from urllib3.exceptions import HTTPError
-
     try:
         yield
     except InputError as error:

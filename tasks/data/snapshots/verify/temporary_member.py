@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from pydantic_core import from_json
 
@@ -40,9 +40,7 @@ from tasks.errors import HostError, SnapshotDamaged, SnapshotError
 from tasks.machines.etcd.members import HashKV, last_error_line
 from tasks.machines.hosts.service_logs import find_failure_in_log
 from tasks.machines.releases.etcd_tools import LocalEtcdBinaries
-
-if TYPE_CHECKING:
-    from tasks.machines.etcd.client import EtcdClient
+lazy from tasks.machines.etcd.client import EtcdClient, connect_etcd_socket
 
 _SCRATCH_DIR_PREFIX = "etcd-flows-scratch-"
 #: Removes a directory when its input ends. Programs that are being killed may still create files there.
@@ -267,8 +265,6 @@ def run_temporary_member(data_dir: Path, tools: LocalEtcdBinaries) -> Iterator[E
     Raises:
         SnapshotError: The member does not start.
     """
-    from tasks.machines.etcd.client import connect_etcd_socket
-
     db_bytes = (data_dir / MEMBER_DB_PATH).stat().st_size
     with _start_etcd(data_dir, tools, db_bytes) as etcd:
         with report_if_slow("starting etcd on a copy of the data", soon=PROGRESS_INTERVAL_SECONDS):
@@ -355,8 +351,6 @@ def _wait_until(etcd: _EtcdProcess, condition: Callable[[], bool], seconds: floa
 
 
 def _has_leader(socket: Path) -> bool:
-    from tasks.machines.etcd.client import connect_etcd_socket
-
     if not socket.exists():
         return False
     try:
