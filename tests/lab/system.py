@@ -17,6 +17,8 @@ NETNS_DIR = Path("/run/netns")
 CLONE_NEWNET = 0x40000000
 _CAP_SYS_ADMIN = 21
 _libc = ctypes.CDLL(None, use_errno=True)
+#: Numbers of system calls, the same on all architectures. Portable builds of Python, such as conda's, lack them.
+_PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
 
 
 class LabError(Exception):
@@ -94,12 +96,24 @@ class Process:
     def kill(self) -> None:
         """Send SIGKILL unless the id was reused; the pidfd prevents a race between the check and the signal."""
         with contextlib.suppress(ProcessLookupError):
-            descriptor = os.pidfd_open(self.pid)
+            descriptor = open_pidfd(self.pid)
             try:
                 if self.is_running:
-                    signal.pidfd_send_signal(descriptor, signal.SIGKILL)
+                    _system_call(_PIDFD_SEND_SIGNAL, descriptor, signal.SIGKILL, 0, 0)
             finally:
                 os.close(descriptor)
+
+
+def open_pidfd(pid: int) -> int:
+    """Return a descriptor of a process, which becomes readable when it ends."""
+    return _system_call(_PIDFD_OPEN, pid, 0)
+
+
+def _system_call(*numbers: int) -> int:
+    result: int = _libc.syscall(*map(ctypes.c_long, numbers))
+    if result < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return result
 
 
 def processes_in(namespace: str) -> list[Process]:

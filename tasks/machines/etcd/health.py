@@ -14,6 +14,7 @@ lazy from prometheus_client.parser import text_string_to_metric_families
 
 from tasks.base.bounded_http import read_response
 from tasks.base.config.cluster import Host
+from tasks.base.local.memory_file import create_memory_file
 from tasks.base.untrusted_input import translate_parse_errors
 from tasks.errors import CommandFailed
 from tasks.machines.etcd.members import (
@@ -73,8 +74,7 @@ def load_key_pair_from_host(context: ssl.SSLContext, host: Host, script: str) ->
     key_pair = Shell(host).run(script, what="reading the member's certificate").stdout
     if not key_pair:
         return
-    with os.fdopen(os.memfd_create("key-pair"), "wb", buffering=0) as file:  # OpenSSL only reads files
-        file.write(key_pair)
+    with os.fdopen(create_memory_file(key_pair), "rb") as file:  # OpenSSL only reads files
         context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
 
 

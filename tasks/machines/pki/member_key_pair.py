@@ -14,6 +14,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from tasks.base.config.cluster import Cluster, Host
 from tasks.base.config.hosts import ClientCertificate
+from tasks.base.local.memory_file import create_memory_file
 from tasks.base.output.progress import emit
 from tasks.errors import EtcdFlowsError
 from tasks.machines.hosts.kinds import get_host_kind
@@ -64,7 +65,6 @@ def _fetch_key_pair(host: Host, ca: Path) -> _KeyPair | None:
 
 def _create_file_in_memory(content: bytes) -> Path:
     """It stays open, also for etcdctl when that replaces this process; ``subprocess`` closes it for other programs."""
-    descriptor = os.memfd_create("key-pair", flags=0)
-    os.fchmod(descriptor, 0o600)
-    os.write(descriptor, content)
+    descriptor = create_memory_file(content)
+    os.set_inheritable(descriptor, True)
     return Path(f"/proc/self/fd/{descriptor}")

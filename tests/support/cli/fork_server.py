@@ -32,6 +32,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import IO, Any
 
+from tests.lab.system import open_pidfd
 from tests.support.cli.printed_commands import check_commands
 
 ROOT = Path(__file__).parents[3]
@@ -69,7 +70,7 @@ class CliProcess:
             subprocess.TimeoutExpired: It runs longer than ``timeout`` seconds.
         """
         if self.poll() is None:
-            handle = os.pidfd_open(self.pid)
+            handle = open_pidfd(self.pid)
             try:
                 if not select.select([handle], [], [], timeout)[0]:
                     raise subprocess.TimeoutExpired(f"process {self.pid}", timeout or 0)
