@@ -217,7 +217,7 @@ def translate_api_errors(url: str, state: str = "") -> Iterator[None]:
         ) from error
     except httpx.HTTPError as error:
         raise PrefectApiError(
-            f"the Prefect API at {url} does not respond ({type(error).__name__})",
+            f"the Prefect API at {url} {_describe_failed_request(error)} ({type(error).__name__})",
             state=current_state,
             remedy=f"check the server{', then run this again' if state else ''}; flows also run without it from the "
             "command line",
@@ -316,8 +316,8 @@ class PrefectApi:
         for path in ("ready", "admin/version"):
             try:
                 code = self.get(path, timeout).status_code
-            except httpx.HTTPError, httpx.InvalidURL, OSError, ValueError:
-                return "does not respond"
+            except (httpx.HTTPError, httpx.InvalidURL, OSError, ValueError) as error:
+                return _describe_failed_request(error)
             if code in (401, 403):
                 return CREDENTIALS_REJECTED
             if code >= 500:
@@ -325,6 +325,13 @@ class PrefectApi:
             if code >= 400 and path == "ready":
                 return f"does not respond like Prefect (status {code})"
         return ""
+
+
+def _describe_failed_request(error: BaseException) -> str:
+    cause: BaseException | None = error
+    while cause and not isinstance(cause, ssl.SSLCertVerificationError):
+        cause = cause.__cause__ or cause.__context__
+    return f"is not trusted: {cause.verify_message}" if cause else "does not respond"
 
 
 def find_prefect_api(environ: Mapping[str, str], working_directory: Path) -> PrefectApi | None:

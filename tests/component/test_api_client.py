@@ -59,7 +59,7 @@ def test_the_probe_reports_why_an_api_is_unusable(proxy: TlsApi) -> None:
     refusal_text = "rejects these credentials (PREFECT_API_AUTH_STRING)"
     assert PrefectApi(proxy.url, LOGIN, ca=str(proxy.ca)).probe_problem(60) == ""
     assert PrefectApi(proxy.url, LOGIN, unverified=True).probe_problem(60) == ""
-    assert PrefectApi(proxy.url, LOGIN).probe_problem(60) == "does not respond"
+    assert PrefectApi(proxy.url, LOGIN).probe_problem(60) == "is not trusted: self-signed certificate"
     assert PrefectApi(proxy.url, "alice:wrong", ca=str(proxy.ca)).probe_problem(60) == refusal_text
     assert (
         PrefectApi(proxy.url.replace("https://", "https://bob:other@"), LOGIN, ca=str(proxy.ca)).probe_problem(60) == ""

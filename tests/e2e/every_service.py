@@ -41,7 +41,7 @@ OLDER = "3.9.4"
 UNFINISHED_STATES = {"SCHEDULED", "PENDING", "RUNNING"}
 NEW_KEY = "-newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes"
 CERTIFICATES = f"""\
-openssl req -x509 {NEW_KEY} -days 9 -subj /CN=ca -keyout /root/ca.key -out /root/ca.crt
+openssl req -x509 {NEW_KEY} -days 9 -subj /CN=ca -addext keyUsage=keyCertSign -keyout /root/ca.key -out /root/ca.crt
 openssl req {NEW_KEY} -subj /CN={NAME} -keyout /etc/nginx/prefect.key -out /root/prefect.csr
 printf subjectAltName=DNS:{NAME} >/root/names
 openssl x509 -req -in /root/prefect.csr -CA /root/ca.crt -CAkey /root/ca.key -CAcreateserial -days 9 \

@@ -273,6 +273,7 @@ def _check_http_status(status: int, url: str, product_key: str) -> None:
 def _make_tls_context() -> ssl.SSLContext:
     """The machine's trust store, including the site's own CA; SSL_CERT_FILE and SSL_CERT_DIR replace it."""
     context = ssl.create_default_context()
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # as curl does: a CA from `openssl req -x509` has no key usage
     if not context.cert_store_stats()["x509_ca"] and not context.get_ca_certs():
         context.load_verify_locations(certifi.where())  # for machines without any, such as minimal containers
     return context

@@ -10,6 +10,17 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 _NOW = datetime.datetime.now(datetime.UTC)
+_CA_KEY_USAGE = x509.KeyUsage(
+    digital_signature=False,
+    content_commitment=False,
+    key_encipherment=False,
+    data_encipherment=False,
+    key_agreement=False,
+    key_cert_sign=True,
+    crl_sign=True,
+    encipher_only=False,
+    decipher_only=False,
+)
 
 
 def _name(text: str) -> x509.Name:
@@ -46,6 +57,8 @@ def write_certificates(folder: Path, *clients: str) -> Path:
     ca = (
         _builder("etcd", _name("etcd"), ca_key)
         .add_extension(x509.BasicConstraints(True, None), critical=True)
+        .add_extension(_CA_KEY_USAGE, critical=True)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(ca_key.public_key()), critical=False)
         .sign(ca_key, hashes.SHA256())
     )
     _save(folder, "ca", ca, ca_key)
@@ -54,6 +67,7 @@ def write_certificates(folder: Path, *clients: str) -> Path:
         key = ec.generate_private_key(ec.SECP256R1())
         cert = (
             _builder(name, ca.subject, key)
+            .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(ca_key.public_key()), False)
             .add_extension(
                 x509.SubjectAlternativeName(
                     [

@@ -32,6 +32,12 @@ CONNECTION_EXPLANATIONS: tuple[ErrorExplanation, ...] = (
         "renew it on the server, or set this machine's clock (timedatectl)",
     ),
     (
+        "Missing (Authority|Subject) Key Identifier|does not include key usage|CA cert not marked critical",
+        StoreError,
+        "{endpoint} is not trusted: its certificate or its CA lacks an extension that RFC 5280 requires",
+        "issue both with key identifiers, and the CA with a key usage and critical basic constraints",
+    ),
+    (
         "CERTIFICATE_VERIFY_FAILED|certificate verify failed",
         StoreError,
         "{endpoint} is not trusted: its certificate comes from a CA that is not trusted here",
