@@ -54,6 +54,7 @@ def _was_crash_reported(client: SyncPrefectClient, run: FlowRun, flow_name: str)
     for other in runs:
         is_own_cluster = other.parameters["cluster"] == run.parameters["cluster"]
         if is_own_cluster and other.state and not (other.state.message or "").startswith(LOST_WORKER_MESSAGE):
-            is_replaced = flow_name == ContinuousBackup.flow.name and other.start_time is not None
+            # Not by its start time: a run that crashes before it starts gets one, too.
+            is_replaced = flow_name == ContinuousBackup.flow.name and other.run_count > 0
             return other.state.is_crashed() and not is_replaced
     return False
