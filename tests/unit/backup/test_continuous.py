@@ -36,6 +36,8 @@ from tests.support.snapshots.segments import LINEAGE, add_base_snapshot, add_seg
 from tests.support.snapshots.store_builder import KEY, TRUSTED, add_stored_snapshot, read_store_catalog
 from tests.support.ssh.sshd import local_host
 
+pytestmark = pytest.mark.slow
+
 HOUR_AGO = datetime.now(UTC) - timedelta(hours=1)
 
 

@@ -28,6 +28,8 @@ from tasks.operations.monitoring.programs import PROMETHEUS, MonitoringProgram
 from tests.support.hosts.local_cluster import BROKEN_LOCK_ERROR, MEMBER_NAMES, break_locks, make_local_cluster
 from tests.support.ssh.sshd import local_host
 
+pytestmark = pytest.mark.slow
+
 MONITORED = b"name: prod-a\nhosts: [{name: a, address: 10.0.0.1}]\nmonitoring: {host: {machine: local}}\n"
 
 

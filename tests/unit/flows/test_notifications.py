@@ -46,6 +46,8 @@ from tests.support.prefect.recording_run import RecordingRun
 from tests.support.restore.restores import make_cluster, make_restore, make_state
 from tests.support.snapshots.store_builder import add_stored_snapshot
 
+pytestmark = pytest.mark.slow
+
 #: Makes the product send an event; gets the cluster file.
 EventSource = Callable[[Path], object]
 

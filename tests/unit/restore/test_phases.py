@@ -34,6 +34,8 @@ from tests.support.plans.examples import plan_example_bootstrap_from_snapshot, p
 from tests.support.plans.outline import outline_plan
 from tests.support.restore.restores import RESTORED_TIMELINE, make_restore, make_state
 
+pytestmark = pytest.mark.slow
+
 ALL = "etcd-01 etcd-02 etcd-03"
 STOP = "-- on failure: the run stops; no member was stopped"
 ROLL_BACK = "-- on failure: the members are started on their previous data"

@@ -22,6 +22,8 @@ from tasks.operations.restore.unpack import _CHECK_FREE_SPACE_SCRIPT, pushed_sna
 from tests.support.config import etcd_specs as specs
 from tests.support.restore.sources import make_restored_data
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("version", "killable"),
