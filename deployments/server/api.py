@@ -329,9 +329,11 @@ class PrefectApi:
 
 def _describe_failed_request(error: BaseException) -> str:
     cause: BaseException | None = error
-    while cause and not isinstance(cause, ssl.SSLCertVerificationError):
+    while cause:
+        if isinstance(cause, ssl.SSLCertVerificationError):
+            return f"is not trusted: {cause.verify_message}"
         cause = cause.__cause__ or cause.__context__
-    return f"is not trusted: {cause.verify_message}" if cause else "does not respond"
+    return "does not respond"
 
 
 def find_prefect_api(environ: Mapping[str, str], working_directory: Path) -> PrefectApi | None:
