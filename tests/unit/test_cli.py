@@ -26,6 +26,8 @@ from tests.support.cli.outputs import invoke
 from tests.support.cli.subprocess_runner import CLI, ROOT, VALID_CLUSTER_FILE, run_cli
 from tests.support.prefect.scripted_api import scripted_api
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     "words",

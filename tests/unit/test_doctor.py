@@ -44,6 +44,8 @@ from tests.support.prefect.scripted_api import scripted_api
 from tests.support.snapshots.store_builder import TRUSTED, add_stored_snapshot, read_store_catalog
 from tests.support.ssh.sshd import Sshd
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 
 FILE = """\

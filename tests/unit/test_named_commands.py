@@ -16,6 +16,8 @@ from tasks.base.messages import Command
 from tasks.machines.parallel import ContextThreadPool
 from tests.support.config import etcd_specs
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 PAGES = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("deployments/*.md")]
 SOURCES = [path for package in ("flows", "tasks", "deployments") for path in (ROOT / package).rglob("*.py")]

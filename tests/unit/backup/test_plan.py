@@ -35,6 +35,8 @@ from tests.support.prefect.recording_run import RecordingRun
 from tests.support.snapshots.samples import DATABASE_CONTENTS, FACTS, make_reachable_members, member_status
 from tests.support.snapshots.store_builder import add_stored_snapshot, fake_database
 
+pytestmark = pytest.mark.slow
+
 KEEP_TWO = RetentionSettings(last=2, hourly=0, daily=0, weekly=0, monthly=0, min_verified=1)
 
 
