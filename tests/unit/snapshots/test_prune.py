@@ -19,6 +19,7 @@ from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.data.snapshots.verify.unverified_marks import list_unverified_marks
 from tasks.errors import InputError, Refused, StoreMissing, StoreUnavailable
 from tasks.machines.plans.model import Plan
+from tasks.operations.backup.object_removal import RemoveStoreObjects, remove_objects
 from tasks.operations.backup.pruning import apply_retention, review_stores
 from tasks.operations.backup.snapshot_removal import (
     MAX_CAPTURE_DURATION,
@@ -153,6 +154,17 @@ def test_a_pin_that_came_after_the_plan_saves_the_snapshot(store: DirectoryStore
     write_mark(store, Pin.create(old, NOW, "wait!"), KEY)
     assert not apply_prune_step(store, plan.steps[0])
     assert old.id in {entry.id for entry in read_store_catalog(store).entries}
+
+
+@pytest.mark.parametrize("position", [0, 4, 8])
+def test_a_late_pin_also_saves_one_of_many_snapshots(store: DirectoryStore, position: int) -> None:
+    """Their marks are then read with one listing."""
+    manifests = [add_stored_snapshot(store, NOW - age * DAY) for age in range(9, 0, -1)]
+    removals = [RemoveStoreObjects(manifest.id, (manifest_key(manifest.id),), 0) for manifest in manifests]
+    pinned = manifests.pop(position)
+    write_mark(store, Pin.create(pinned, NOW, "wait!"), KEY)
+    assert set(remove_objects(store, removals)) == {manifest.id for manifest in manifests}
+    assert [entry.id for entry in read_store_catalog(store).entries] == [pinned.id]
 
 
 def test_different_plans_have_different_digests(store: DirectoryStore) -> None:
