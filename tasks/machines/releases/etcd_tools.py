@@ -1,6 +1,5 @@
 """Fetches etcd's releases to the worker, and provides its programs there: to read snapshots, never to serve."""
 
-import hashlib
 import os
 import platform
 import shutil
@@ -25,6 +24,7 @@ from tasks.machines.releases.fetch import (
     BinaryInfo,
     CachedRelease,
     ReleaseRequest,
+    compute_file_sha256,
     fetch_product_release,
     find_release_checksum,
     get_pinned_checksum,
@@ -156,10 +156,7 @@ def unpack_local_etcd_binaries(cached_release: CachedRelease) -> LocalEtcdBinari
 
 
 def _has_checksum(path: Path, info: BinaryInfo) -> bool:
-    if not path.is_file() or path.stat().st_size != info.size:
-        return False
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest() == info.sha256
+    return path.is_file() and path.stat().st_size == info.size and compute_file_sha256(path) == info.sha256
 
 
 def _unpack_binaries(cached_release: CachedRelease, bin_dir: Path, binaries: Mapping[str, BinaryInfo]) -> None:

@@ -14,6 +14,7 @@ import tempfile
 import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
+from functools import lru_cache
 from pathlib import Path, PurePosixPath
 from typing import IO
 
@@ -179,7 +180,7 @@ def _find_in_cache(cache: Path, sha256: str, request: ReleaseRequest) -> CachedR
     tarball = cache / sha256 / request.tarball_name
     if not tarball.is_file():
         return None
-    if _file_sha256(tarball) != sha256:
+    if compute_file_sha256(tarball) != sha256:
         tarball.unlink()
         (tarball.parent / "binaries.json").unlink(missing_ok=True)
         return None
@@ -217,7 +218,7 @@ def _download_into_cache(
             ProgressMeter(f"downloading {request.product.name} {request.version}") as meter,
         ):
             source = download_release_tarball(sources, file, meter)
-        actual = _file_sha256(partial)
+        actual = compute_file_sha256(partial)
         if actual != expected:
             url, checksum_file_name = (
                 request.product.search_locations(request.product.page, request.version)[0],
@@ -244,7 +245,14 @@ def _download_into_cache(
     return CachedRelease(request.version, request.arch, tarball, expected, binaries)
 
 
-def _file_sha256(path: Path) -> str:
+def compute_file_sha256(path: Path) -> str:
+    """The SHA-256 of a file in the cache, in hex. A run needs it often, and reads it again only if changed."""
+    status = path.stat()
+    return _hash_file(path, status.st_ino, status.st_size, status.st_ctime_ns)
+
+
+@lru_cache(maxsize=32)
+def _hash_file(path: Path, *_identity: int) -> str:
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
