@@ -61,7 +61,7 @@ class OwnUnitHost(SystemdHost, OwnSetupHost):
 
     def _hold_script(self) -> str:
         """Stop the unit if there is one yet, and fail if the installed etcd runs outside it."""
-        stop = f"""systemctl daemon-reload
+        stop = f"""{self._is_current_script()} || systemctl daemon-reload
 if [ "$(systemctl show -p LoadState --value {self.unit})" = loaded ]; then
 {self.stop_script()}fi
 """
@@ -71,7 +71,14 @@ if [ "$(systemctl show -p LoadState --value {self.unit})" = loaded ]; then
 
     def start_script(self) -> str:
         """Enable and start the unit."""
-        return self._enable_and_start_unit_script()
+        # An interrupted run may have enabled it without syncing that.
+        start = f"sync_dirs /etc/systemd/system /etc/systemd/system/*/\n{self._start_unit_script()}"
+        return f"if {self._is_current_script()}; then\n{start}else\n{self._enable_and_start_unit_script()}fi\n"
+
+    def _is_current_script(self) -> str:
+        """A test: whether the unit is enabled, and loaded as it is on the disk. A reload would prolong an outage."""
+        show = f"systemctl show -p LoadState -p NeedDaemonReload -p UnitFileState {self.unit}"
+        return f'[ "$({show} | sort | paste -sd,)" = LoadState=loaded,NeedDaemonReload=no,UnitFileState=enabled ]'
 
     def restart_script(self) -> str:
         """Restart the unit, without enabling it."""
