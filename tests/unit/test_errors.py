@@ -30,7 +30,7 @@ FILES_WITH_INTERNAL_ERRORS = {
     "tasks/machines/etcd/client.py",
     "tasks/machines/hosts/env_file.py",
     "tasks/machines/ssh/scripts.py",
-    "tasks/machines/ssh/transfer.py",
+    "tasks/machines/ssh/upload.py",
     "tasks/data/snapshots/capture/pipeline.py",
     "tasks/data/snapshots/stores/directory.py",
     "tasks/data/snapshots/stores/azure.py",

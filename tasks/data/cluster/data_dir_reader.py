@@ -5,7 +5,7 @@ that is damaged. The result has the entries that the member knew to be committed
 """
 
 import tempfile
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
@@ -28,6 +28,7 @@ from tasks.data.snapshots.database.contents import (
     DatabaseDigest,
     append_checksum,
     check_local_disk_space,
+    hash_file,
     read_database_contents,
 )
 from tasks.data.snapshots.format.manifest import SnapshotKind, new_snapshot_id
@@ -41,12 +42,14 @@ from tasks.data.snapshots.verify.temporary_member import (
     inspect_snapshot_file,
     local_scratch_directory,
     serve_snapshot_temporarily,
+    verify_database_pages,
 )
 from tasks.errors import EtcdFlowsError, HostError, SnapshotDamaged, SnapshotError
 from tasks.machines.etcd.members import HashKV, MemberStatus
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.install.binaries import installed_etcd_version
 from tasks.machines.install.identity import timeline_to_sign
+from tasks.machines.parallel import ContextThreadPool
 from tasks.machines.releases.etcd_tools import LocalEtcdBinaries, ensure_local_etcd_binaries, release_for_snapshot
 from tasks.machines.releases.etcd_versions import minor_version_of, parse_version
 from tasks.machines.ssh.shell import Shell
@@ -110,7 +113,7 @@ class DataDirReader:
     facts: Mapping[str, HostFacts]
     scratch: Path
     reason: str = ""
-    earlier_copies: Sequence[DataDirCopy] = ()
+    earlier_copies: list[DataDirCopy] = field(default_factory=list)
     kubernetes_versions: tuple[str, ...] = ()
 
     def copy_and_inspect(
@@ -140,6 +143,9 @@ class DataDirReader:
         """
         shell = Shell(host)
         listing = data_dir_copy.list_remote_data_dir(shell, directory)
+        for copy in self.earlier_copies:
+            if copy.data == listing and copy.tail and 0 < copy.tail.applied_index <= index:
+                return LogTail.from_log(listing.where, copy.tail.log, index)
         paths = data_dir_copy.copy_last_log_files(listing, self._create_target(host), shell, index)
         return LogTail.from_log(listing.where, read_member_log(paths), index)
 
@@ -239,8 +245,7 @@ class DataDirReader:
         replay_error: SnapshotError | None = None
         for replay, base in _list_replays(read_log, bases) if listing.has_wal else ():
             try:
-                replay_log(replay, base, base or database, binaries)
-                return self._inspect_replayed(host, listing, base or database, replay, binaries)
+                return self._replay_and_inspect(host, listing, base or database, replay, binaries, has_base=bool(base))
             except (TemporaryMemberFailed, SnapshotDamaged) as error:
                 replay_error = error
         if not database.exists():
@@ -255,6 +260,34 @@ class DataDirReader:
         tail = LogTail.from_log(listing.where, log, applied_index) if log else None
         return replace(read_dir, problem=problem, tail=tail)
 
+    def _replay_and_inspect(
+        self,
+        host: Host,
+        listing: DataDirListing,
+        database: Path,
+        replay: Replay,
+        binaries: LocalEtcdBinaries,
+        *,
+        has_base: bool,
+    ) -> DataDirCopy:
+        """Replay the log onto ``database``; without a base, onto an empty one that replaces it."""
+        with ContextThreadPool(1) as pool:  # each of these reads the whole file, on another core than etcd
+            page_check = pool.submit(verify_database_pages if has_base else lambda *_: None, database, binaries)
+            if replay.indexes:
+                page_check.result()
+                replay_log(replay, database if has_base else None, database, binaries)
+            hashing = pool.submit(hash_file, database)
+            try:
+                copy = self._inspect_replayed(host, listing, database, replay, binaries)
+            finally:
+                page_check.result()  # damage is the cause of any other error
+        if _may_lack_entries(replay):
+            doubt = f"{listing.where}: writes after revision {copy.contents.revision} may be missing"
+            emit("warning", f"{doubt}, since the write-ahead log is damaged, or lacks entries")
+            return replace(copy, problem="damaged-log")
+        emit("detail", f"{listing.where}: revision {copy.contents.revision}")
+        return replace(copy, digest=append_checksum(database, hashing.result()))
+
     def _inspect_replayed(
         self, host: Host, listing: DataDirListing, database: Path, replay: Replay, binaries: LocalEtcdBinaries
     ) -> DataDirCopy:
@@ -264,13 +297,7 @@ class DataDirReader:
         status = replace(status, cluster_id=cluster_id, version=binaries.version)
         tail = LogTail.from_log(listing.where, replay.log, replay.last_index)
         copy = DataDirCopy(host, listing, database, status, binaries, contents, datetime.now(UTC), tail=tail)
-        copy = replace(copy, hashkv=self._read_hash(copy))
-        if _may_lack_entries(replay):
-            doubt = f"{listing.where}: writes after revision {contents.revision} may be missing"
-            emit("warning", f"{doubt}, since the write-ahead log is damaged, or lacks entries")
-            return replace(copy, problem="damaged-log")
-        emit("detail", f"{listing.where}: revision {contents.revision}")
-        return replace(copy, digest=append_checksum(database))
+        return replace(copy, hashkv=self._read_hash(copy))
 
     def _inspect_database(
         self, host: Host, listing: DataDirListing, database: Path, binaries: LocalEtcdBinaries

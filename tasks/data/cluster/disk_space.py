@@ -4,11 +4,6 @@
 _LOG_RESERVE_BYTES = 256 << 20
 
 
-def required_bytes_to_restore(db_bytes: int) -> int:
-    """Return the free bytes that each host needs for a restore: for the file, the restored data and etcd's log."""
-    return 2 * db_bytes + _LOG_RESERVE_BYTES
-
-
-def required_bytes_to_join(db_bytes: int) -> int:
-    """Return the free bytes that a member needs to join: for a copy of the others' data, and etcd's log."""
+def required_bytes_for_data(db_bytes: int) -> int:
+    """Return the free bytes that a member needs to join, or to be restored: for a copy of the data, and etcd's log."""
     return int(db_bytes * 1.2) + _LOG_RESERVE_BYTES

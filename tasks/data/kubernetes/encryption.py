@@ -10,7 +10,7 @@ Keys and decrypted values are secrets: neither is ever a task's parameter or res
 import shlex
 from base64 import b64decode
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -149,7 +149,7 @@ def _parse_rule(entry: Mapping[str, Any]) -> EncryptionRule:
     return EncryptionRule(tuple(resource.strip() for resource in entry["resources"]), tuple(keys))
 
 
-def sample_stored_values(database: Path) -> list[StoredValue]:
+def sample_stored_values(database: Path, ignored_keys: Collection[bytes] = ()) -> list[StoredValue]:
     """Read samples of the live values that are encrypted, and of the Secrets that are not.
 
     For each resource and name of a key, these are the oldest and the newest value: a key may have been replaced
@@ -168,7 +168,8 @@ def sample_stored_values(database: Path) -> list[StoredValue]:
                 live[key] = revision, IDENTITY
         keys_by_kind = defaultdict[tuple[str, str], list[bytes]](list)
         for key, (_, label) in live.items():
-            keys_by_kind[_resource_of(key), label].append(key)
+            if key not in ignored_keys:
+                keys_by_kind[_resource_of(key), label].append(key)
         return [
             StoredValue(resource, label, key, read_stored_value(file, key, live[key][0]))
             for (resource, label), keys in sorted(keys_by_kind.items())[:_MAX_SAMPLED_KINDS]

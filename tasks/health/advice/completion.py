@@ -6,7 +6,7 @@ from dataclasses import replace
 from tasks.base.messages import Message, Wording
 from tasks.base.next_steps import NextStep
 from tasks.base.output.units import format_size, format_time
-from tasks.data.cluster.disk_space import required_bytes_to_join, required_bytes_to_restore
+from tasks.data.cluster.disk_space import required_bytes_for_data
 from tasks.data.copies.missing_data import describe_missing_heads
 from tasks.health.advice.data import list_missing_data_restores
 from tasks.health.advice.evidence import Evidence
@@ -118,9 +118,9 @@ def _require_disk_space(evidence: Evidence, advice: Advice, flow: str) -> Advice
     if flow == "disaster-restore":
         backup_bytes = evidence.backup.db_bytes if evidence.backup else 0
         db_bytes = max([backup_bytes, *(facts.data_dir.database_bytes for facts in state.facts.values())])
-        names, required_bytes = set(state.facts), required_bytes_to_restore(db_bytes)
+        names, required_bytes = set(state.facts), required_bytes_for_data(db_bytes)
     elif flow in JOIN_FLOWS and state.quorum:
-        names, required_bytes = set(advice.members[:1]), required_bytes_to_join(state.quorum.db_bytes)
+        names, required_bytes = set(advice.members[:1]), required_bytes_for_data(state.quorum.db_bytes)
     else:
         return advice
     shortages = {

@@ -1,20 +1,22 @@
 """Compresses files on their way to or from a host, where that is faster.
 
-Each range of a file is compressed separately, so that a transfer can be resumed at any offset; the receiver checks the
+Each part of a file is compressed separately, so that a transfer can be resumed at any offset; the receiver checks the
 SHA-256 of the decompressed data. Measured with Kubernetes objects: zstd level 1 compresses to 5% at 1.3 GB/s per CPU
 and decompresses three times as fast; gzip compresses to 6% at 300 MB/s and decompresses at 270 MB/s. SSH needs more CPU
 time than gzip on both sides, and a network of 1 Gbit/s transfers 110 MB/s.
 """
 
 import gzip
+import os
+import threading
 import zlib
 from collections.abc import Collection, Iterator
 from compression import zstd
-from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import lru_cache
 from io import BufferedReader, BytesIO
-from typing import Literal, Protocol
-
-from tasks.machines.ssh.scripts import BinaryReadable
+from pathlib import Path
+from typing import Literal
 
 TransferCodec = Literal["zstd", "gzip"]
 
@@ -29,12 +31,10 @@ _MAX_COMPRESSION_RATIO = {"zstd": 0.9, "gzip": 0.5}
 _SAMPLE_COUNT = 8  # spread evenly over the file
 _SAMPLE_BYTES = 1 << 20
 _CHUNK_BYTES = 1 << 20
+#: The host that is ahead waits for the compression, so the others stay within this many chunks unless they are slower.
+_SHARED_CHUNKS = 32
 
-
-class _Compressor(Protocol):
-    def compress(self, data: bytes, /) -> bytes: ...
-
-    def flush(self) -> bytes: ...
+_chunks_lock = threading.Lock()
 
 
 def choose_transfer_codec(file: BufferedReader, size: int, available_codecs: Collection[str]) -> TransferCodec | None:
@@ -53,30 +53,58 @@ def choose_transfer_codec(file: BufferedReader, size: int, available_codecs: Col
         file.seek(size * number // _SAMPLE_COUNT)
         sample = file.read(_SAMPLE_BYTES)
         raw_bytes += len(sample)
-        compressed_bytes += sum(len(chunk) for chunk in compress_for_transfer(BytesIO(sample), codec))
+        compressed_bytes += len(_compress(sample, codec))
     return codec if compressed_bytes <= raw_bytes * _MAX_COMPRESSION_RATIO[codec] else None
 
 
-def compress_for_transfer(source: BinaryReadable, codec: TransferCodec) -> Iterator[bytes]:
-    """Yield the compressed content of ``source`` in chunks."""
-    compressor = _create_compressor(codec)
-    while chunk := source.read(_CHUNK_BYTES):
-        if compressed := compressor.compress(chunk):
-            yield compressed
-    yield compressor.flush()
+def split_into_chunks(offsets: range) -> Iterator[range]:
+    """Split a range of a file at fixed offsets, so that uploads which have resumed elsewhere get the same chunks."""
+    for start in range(offsets.start - offsets.start % _CHUNK_BYTES, offsets.stop, _CHUNK_BYTES):
+        yield range(max(start, offsets.start), min(start + _CHUNK_BYTES, offsets.stop))
+
+
+def compress_file_chunk(path: Path, sha256: str, chunk: range, codec: TransferCodec) -> bytes:
+    """Compress a part of a file on its own. Hosts that get the file at the same time share that work.
+
+    Args:
+        sha256: That of the whole file; it identifies the content.
+    """
+    with _chunks_lock:
+        shared_chunk = _get_shared_chunk(sha256, chunk, codec)
+    with shared_chunk.lock:
+        if shared_chunk.compressed is None:
+            with path.open("rb") as file:
+                shared_chunk.compressed = _compress(os.pread(file.fileno(), len(chunk), chunk.start), codec)
+        return shared_chunk.compressed
+
+
+@dataclass
+class _SharedChunk:
+    lock: threading.Lock = field(default_factory=threading.Lock)
+    compressed: bytes | None = None
+
+
+@lru_cache(maxsize=_SHARED_CHUNKS)
+def _get_shared_chunk(_sha256: str, _chunk: range, _codec: TransferCodec) -> _SharedChunk:
+    return _SharedChunk()
 
 
 def decompress_received(compressed: bytes, codec: TransferCodec, limit: int) -> Iterator[bytes]:
-    """Yield the content in chunks, up to ``limit`` bytes; it ends early where the data is cut off or invalid."""
+    """Yield the content in chunks, and then compare the codec's own checksum.
+
+    Raises:
+        ValueError: The data is invalid or cut off, or has more than ``limit`` bytes.
+    """
     source = BytesIO(compressed)
-    file = zstd.ZstdFile(source) if codec == "zstd" else gzip.GzipFile(fileobj=source)
-    with file, suppress(EOFError, zstd.ZstdError, zlib.error, gzip.BadGzipFile):
-        while chunk := file.read1(min(limit, _CHUNK_BYTES)):
-            limit -= len(chunk)
-            yield chunk
+    try:
+        with zstd.ZstdFile(source) if codec == "zstd" else gzip.GzipFile(fileobj=source) as file:
+            while chunk := file.read1(_CHUNK_BYTES):
+                if (limit := limit - len(chunk)) < 0:
+                    raise ValueError("the host has sent more than was requested")
+                yield chunk
+    except (EOFError, zstd.ZstdError, zlib.error, gzip.BadGzipFile) as error:
+        raise ValueError(f"the compressed data is damaged: {error}") from error
 
 
-def _create_compressor(codec: TransferCodec) -> _Compressor:
-    if codec == "zstd":
-        return zstd.ZstdCompressor(level=1)
-    return zlib.compressobj(1, wbits=31)
+def _compress(data: bytes, codec: TransferCodec) -> bytes:
+    return zstd.compress(data, level=1) if codec == "zstd" else gzip.compress(data, compresslevel=1)

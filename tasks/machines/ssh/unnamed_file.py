@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from tasks.base.untrusted_input import UInt64, build_validated, translate_parse_errors
+from tasks.machines.ssh.download import pull_open_file
 from tasks.machines.ssh.scripts import load_script, shell_assignments
 from tasks.machines.ssh.shell import Shell
-from tasks.machines.ssh.transfer import pull_open_file
 
 #: Seconds without a read after which the file is freed; as long as a host waits for the holder of its lock.
 MAX_IDLE_SECONDS = 120
@@ -52,7 +52,7 @@ class UnnamedFile:
             return build_validated(cls, holder=holder, device=device, inode=inode, size=size)
 
     def pull(self, shell: Shell, name: str) -> Iterator[bytes]:
-        """Yield the content; ``name`` is for messages. See :func:`~tasks.machines.ssh.transfer.pull_open_file`."""
+        """Yield the content; ``name`` is for messages. See :func:`~tasks.machines.ssh.download.pull_open_file`."""
         return pull_open_file(shell, name, self._assignments + _OPEN_SCRIPT)
 
     def free(self, shell: Shell) -> None:

@@ -7,7 +7,7 @@ from tasks.base.config.commands import build_member_command
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.next_steps import run_step
 from tasks.base.output.units import plural
-from tasks.data.cluster.disk_space import required_bytes_to_join
+from tasks.data.cluster.disk_space import required_bytes_for_data
 from tasks.data.cluster.quorum import Quorum
 from tasks.data.cluster.state import ClusterState
 from tasks.errors import EtcdFlowsError, InputError, Refused
@@ -90,7 +90,7 @@ def _other_learner_error(cluster: Cluster, quorum: Quorum, learner: MemberListEn
 
 def joining_host_errors(cluster: Cluster, host: Host, facts: HostFacts, quorum: Quorum) -> tuple[EtcdFlowsError, ...]:
     """Return the reasons on the host not to add or replace its member: foreign data, permissions, disk space."""
-    needed_bytes = required_bytes_to_join(quorum.db_bytes)
+    needed_bytes = required_bytes_for_data(quorum.db_bytes)
     return (
         *host_ownership_errors(cluster, host, facts),
         *exec_permission_errors(host, facts),

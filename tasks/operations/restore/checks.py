@@ -9,7 +9,7 @@ from tasks.base.messages import Command, Message, Options
 from tasks.base.next_steps import NextStep, run_step
 from tasks.base.overrides import Override
 from tasks.base.run import task
-from tasks.data.cluster.disk_space import required_bytes_to_restore
+from tasks.data.cluster.disk_space import required_bytes_for_data
 from tasks.data.cluster.faults import find_ended_members, find_silent_members, usable_timelines
 from tasks.data.cluster.fencing import check_old_members_fenced, members_outside_cluster_file, unfenced_members_error
 from tasks.data.cluster.member_probe import describe_refused_handshakes, try_handshakes
@@ -221,7 +221,7 @@ def check_hosts_can_restore(restore: Restore) -> None:
 
 def _restore_host_errors(cluster: Cluster, state: ClusterState, required_disk_bytes: int) -> list[EtcdFlowsError]:
     errors = list[EtcdFlowsError]()
-    purpose = "for the snapshot, the restored data and etcd's log"
+    purpose = "for the restored data and etcd's log"
     for host in cluster.hosts:
         facts = state.facts[host.name]
         install = plan_install_etcd(cluster, host, facts, replaces_data=True)
@@ -245,7 +245,7 @@ def predict_restore_errors(state: ClusterState, name: str, etcd_version: str, db
     return [
         *user_change_errors(cluster, state.facts),
         *_version_errors(cluster, name, etcd_version, "", accept),
-        *_restore_host_errors(cluster, state, required_bytes_to_restore(db_bytes)),
+        *_restore_host_errors(cluster, state, required_bytes_for_data(db_bytes)),
     ]
 
 

@@ -60,7 +60,6 @@ def plan_database_changes(
     revoked_ttl: int,
     names: Iterable[str],
     *,
-    compacted: bool = False,
     login: ClientLogin | None = None,
 ) -> DatabaseEdits:
     """The changes that prepare a snapshot for a restore.
@@ -68,7 +67,6 @@ def plan_database_changes(
     Args:
         revoked_ttl: Seconds: leases up to this TTL are revoked.
         names: Members of the restored cluster, which need users if authentication is enabled.
-        compacted: Whether to keep only the newest record of each key.
         login: The login of the cluster file; with it, no certificate needs a user.
     """
     users = admin_common_names(tuple(names)) if contents.auth_enabled and login is None else ()
@@ -76,7 +74,6 @@ def plan_database_changes(
         revoke=list_revoked_leases(contents, revoked_ttl),
         revision=contents.revision + 1,
         clear_alarms=bool(contents.alarms),
-        drop_history=compacted,
         admins=tuple(name for name in users if name not in contents.root_users),
         password_admin=plan_login_user(contents, login) if login else None,
     )
@@ -137,9 +134,7 @@ def snapshot_contents_notes(
     """
     contents = data.source.contents
     names = [name for name in data.member_names if name not in data.lost_hosts]
-    changes = plan_database_changes(
-        contents, data.revoked_ttl, names, compacted=data.compacted, login=cluster.client_login
-    )
+    changes = plan_database_changes(contents, data.revoked_ttl, names, login=cluster.client_login)
     revoked = {lease.id for lease in changes.revoke}
     kept = tuple(lease for lease in contents.leases if lease.id not in revoked)
     notes: list[Wording] = []

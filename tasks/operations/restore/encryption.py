@@ -1,6 +1,6 @@
 """Refusing a restore of Kubernetes' data that its API servers could not decrypt."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 
 from tasks.base.config.cluster import Host
@@ -22,11 +22,14 @@ from tasks.machines.ssh.shell import open_shell
 from tasks.operations.restore.source import RestoreSource
 
 
-def check_api_servers_can_decrypt(state: ClusterState, source: RestoreSource, file: Path) -> None:
+def check_api_servers_can_decrypt(
+    state: ClusterState, source: RestoreSource, file: Path, deleted_keys: Collection[bytes] = ()
+) -> None:
     """Decrypt samples of the data with the keys that each of kubeadm's API servers has at its next start.
 
     Args:
         file: The database that the members get.
+        deleted_keys: Those of its keys that are not restored.
 
     Raises:
         Refused: An API server lacks a key, or its keys can't be read.
@@ -35,7 +38,7 @@ def check_api_servers_can_decrypt(state: ClusterState, source: RestoreSource, fi
     has_config = any("encryption-provider-config" in pod.flags for pod in pods.values())
     if not pods or not (has_config or source.contents.encrypted):
         return
-    samples = sample_stored_values(file)
+    samples = sample_stored_values(file, deleted_keys)
 
     def check_host(host: Host) -> None:  # not a task, whose parameters and results Prefect would see
         with open_shell(host) as shell:

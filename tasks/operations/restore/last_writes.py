@@ -153,4 +153,6 @@ def _replay_tail(cluster: Cluster, source: RestoreSource, tail: LogTail, target:
     replay_log(replay, source.path, target, binaries)
     contents = read_database_contents(target)
     digest = append_checksum(target)
-    return replace(source, path=target, bytes=digest.bytes, sha256=digest.sha256, contents=contents)
+    return replace(
+        source, path=target, bytes=digest.bytes, sha256=digest.sha256, contents=contents, started_with=binaries.version
+    )

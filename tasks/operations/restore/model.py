@@ -10,7 +10,7 @@ from pathlib import Path
 from tasks.base.config.cluster import Cluster, Host
 from tasks.base.messages import Command, Message, Options, Wording
 from tasks.base.run import current_run
-from tasks.data.cluster.disk_space import required_bytes_to_restore
+from tasks.data.cluster.disk_space import required_bytes_for_data
 from tasks.data.cluster.state import ClusterState
 from tasks.data.snapshots.format.manifest import is_snapshot_id
 from tasks.data.snapshots.segments.recovery_target import RECOVERY_TARGET_PREFIXES
@@ -40,12 +40,10 @@ class RestoredData:
 
     Args:
         source: The data, as it was found.
-        sha256: The SHA-256 of the file that is copied to the hosts: the source, or a copy without what must not be
-            restored.
+        sha256: The SHA-256 of the file that is copied to the hosts: the source, or a copy without its history.
         bytes: Size of that file.
-        has_checksum: Whether it ends with etcd's own checksum.
-        revision: Its newest revision.
-        keys: Number of its live keys.
+        revision: The newest revision, after the deletion of the keys that are not restored.
+        keys: Number of the live keys that are restored.
         revision_bump: Added to the revision.
         revoked_ttl: Seconds: leases up to this TTL are not restored.
         compacted: Whether the file has only the newest record of each key.
@@ -57,7 +55,6 @@ class RestoredData:
     source: RestoreSource
     sha256: str
     bytes: int
-    has_checksum: bool
     revision: int
     keys: int
     revision_bump: int
@@ -94,8 +91,8 @@ class RestoredData:
 
     @property
     def required_disk_bytes(self) -> int:
-        """Free bytes that a host's filesystem needs: for the file, the restored data and etcd's log."""
-        return required_bytes_to_restore(self.bytes)
+        """Free bytes that a host's filesystem needs: for the restored data and etcd's log."""
+        return required_bytes_for_data(self.bytes)
 
     def data_dir(self, host: Host) -> str:
         """The new data directory on a host."""
@@ -181,6 +178,7 @@ class Restore:
     Args:
         state: Its cluster has all hosts of the cluster file, the etcd version for the data, and the hooks to run.
         file: The database that every host gets, on the worker.
+        excerpt: Its excerpt, with the edits that the members get (:mod:`tasks.data.snapshots.database.excerpt`).
         authority: The operator's CA, without its key; None if there is none on this machine.
         source_notes: Notes for the plan about the source and its contents.
         source_comparison: The comparison of the source with the other copies, before the restore.
@@ -193,6 +191,7 @@ class Restore:
     request: RestoreRequest
     data: RestoredData
     file: Path
+    excerpt: Path
     authority: CertificateAuthority | None = None
     source_notes: tuple[Wording, ...] = ()
     source_comparison: DataComparison = field(default_factory=DataComparison)

@@ -1,11 +1,10 @@
 """Where a host finds most of the data to restore, without the worker.
 
-If a member's data is restored, the file for the hosts differs from that member's database in a few pages. So its own
-host starts from its disk, the others may start from a snapshot that they request from it, and the worker sends only the
-blocks that differ. That merely saves time: whatever a host fails to get in this way, it gets from the worker.
+If a member's data is restored, the file for the hosts is that member's database, or differs from it in a few pages. So
+its own host starts from its disk, the others may start from a snapshot that they request from it, and the worker sends
+only the blocks that differ. That merely saves time: whatever a host fails to get in this way, it gets from the worker.
 """
 
-import shlex
 from dataclasses import dataclass, replace
 
 from tasks.base.config.cluster import Host
@@ -15,6 +14,7 @@ from tasks.data.snapshots.verify.temporary_member import MEMBER_DB_PATH
 from tasks.machines.etcd.etcdctl import print_snapshot_script
 from tasks.machines.etcd.members import with_running_settings
 from tasks.machines.ssh.link_speed import is_worth_compressing
+from tasks.machines.ssh.upload import SimilarData
 from tasks.operations.restore.model import RestoredData
 
 
@@ -33,9 +33,9 @@ class OwnDatabase:
         """Always: no data crosses a network."""
         return True
 
-    def print_script(self, host: Host) -> str:
-        """Return a script that prints it on a host."""
-        return f"read_file {shlex.quote(self.path)}\n"
+    def locate(self, host: Host) -> SimilarData:
+        """Return how a host reads it."""
+        return SimilarData(host.paths.data_dir, own_file=self.path)
 
 
 @dataclass(frozen=True)
@@ -53,10 +53,10 @@ class RunningMember:
         """Whether the host's link to the worker is slow: etcd's stream takes more CPU time than a compressed upload."""
         return is_worth_compressing(host, size)
 
-    def print_script(self, host: Host) -> str:
-        """Return a script that prints a snapshot of it on a host, with the credentials of that host."""
-        member = self.member
-        return print_snapshot_script(replace(host, address=member.address, client_port=member.client_port))
+    def locate(self, host: Host) -> SimilarData:
+        """Return how a host requests a snapshot of it, with its own credentials."""
+        script = print_snapshot_script(replace(host, address=self.member.address, client_port=self.member.client_port))
+        return SimilarData(host.paths.data_dir, print_script=script)
 
 
 NearbyData = OwnDatabase | RunningMember

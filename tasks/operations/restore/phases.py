@@ -42,7 +42,7 @@ from tasks.operations.restore.previous_data import (
     store_source,
 )
 from tasks.operations.restore.previous_snapshots import Replacement
-from tasks.operations.restore.raft_index import plan_raft_index
+from tasks.operations.restore.raft_index import choose_first_index
 from tasks.operations.restore.unpack import PushSnapshot, UnpackSnapshot
 from tasks.operations.restore.verification import (
     CompareRevision,
@@ -124,11 +124,10 @@ def _copy_steps(restore: Restore, host: Host) -> Iterator[Step]:
     if data.revision_bump:
         summary += f", revisions raised by {data.revision_bump}"
         why = "clients must never see the same revision with different data"
-    changes_version = plan_version_switch(restore.cluster, host, restore.state.facts[host.name])
-    unpack = UnpackSnapshot(restore.file, data, restore.cluster.release.version if changes_version else "")
-    yield Step(host.name, "unpack", summary, unpack, why=why)
-    if raise_index := plan_raft_index(restore, host):
-        yield raise_index
+    if choose_first_index(restore):
+        summary += ", raft log started above the previous one"
+        why = "; ".join(filter(None, [why, "clients with a password must be told to log in again"]))
+    yield Step(host.name, "unpack", summary, UnpackSnapshot(restore), why=why)
     if note := plan_note(restore.state, host, list_data_dirs_to_note(restore)):
         yield note
 

@@ -86,7 +86,7 @@ def fetch_source_of(owner: Cluster, request: RestoreRequest, scratch: Path) -> R
 @task("prepare-restore")
 @report_phase("check the data, and prepare it for the hosts")
 def prepare_restore(state: ClusterState, source: RestoreSource, request: RestoreRequest, scratch: Path) -> Restore:
-    """Check the data, write the file that all members get, and define the new timeline. No host is changed.
+    """Check the data, prepare what all members get, and define the new timeline. No host is changed.
 
     Raises:
         Refused: The data does not belong to this cluster, is incompatible with its etcd version, would turn its
@@ -107,7 +107,7 @@ def prepare_restore(state: ClusterState, source: RestoreSource, request: Restore
     users = plan_restored_users(state, source, previous_auth)
     file = prepare_snapshot_file(cluster, source, request.leases, scratch, names=names, users=users)
     if not request.creates_cluster and Override.OLD_ENCRYPTION_KEY not in request.accept:
-        check_api_servers_can_decrypt(state, source, file.path)
+        check_api_servers_can_decrypt(state, source, file.path, file.deleted_keys)
 
     statuses = get_current_statuses(state)
     members_revision = max((status.revision for status in statuses.values()), default=0)
@@ -121,7 +121,6 @@ def prepare_restore(state: ClusterState, source: RestoreSource, request: Restore
         source=source,
         sha256=file.sha256,
         bytes=file.bytes,
-        has_checksum=file.has_checksum,
         revision=file.revision,
         keys=file.keys,
         revision_bump=bump,
@@ -138,6 +137,7 @@ def prepare_restore(state: ClusterState, source: RestoreSource, request: Restore
         request,
         data,
         file.path,
+        file.excerpt,
         authority=load_ca_without_key(cluster),
         source_notes=(*source.notes, *contents_notes, *users.notes, *restored_quota_notes(cluster, data)),
         source_comparison=comparison,

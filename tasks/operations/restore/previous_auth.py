@@ -10,7 +10,7 @@ from tasks.base.config.cluster import Cluster, Host
 from tasks.base.messages import Message
 from tasks.base.output.progress import emit
 from tasks.data.cluster.state import ClusterState, data_dir_timeline_number, unmanaged_timeline_number
-from tasks.data.snapshots.capture.remote_auth import read_remote_database_auth
+from tasks.data.snapshots.capture.remote_database import read_remote_database_auth
 from tasks.data.snapshots.capture.tasks import SavedSnapshot
 from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.database.contents import read_database_auth
@@ -32,7 +32,7 @@ def find_previous_auth(state: ClusterState, source: RestoreSource, scratch: Path
     serving = find_serving_auth(state)
     if serving and serving.status != UNUSED_AUTH:  # otherwise the members may have been emptied, or reset
         return serving
-    on_members = [serving] if serving else _read_data_dirs(state, source, scratch)
+    on_members = [serving] if serving else _read_data_dirs(state, source)
     may_download = not on_members and not source.contents.auth_enabled
     return select_newest_auth(on_members, _read_stores(source, scratch, may_download=may_download))
 
@@ -47,7 +47,7 @@ def find_serving_auth(state: ClusterState) -> PreviousAuth | None:
     return select_newest_auth(reported, None)
 
 
-def _read_data_dirs(state: ClusterState, source: RestoreSource, scratch: Path) -> list[PreviousAuth]:
+def _read_data_dirs(state: ClusterState, source: RestoreSource) -> list[PreviousAuth]:
     """Read the directories in use. etcd commits its database as soon as authentication is enabled or disabled."""
     unmanaged = unmanaged_timeline_number(state.facts.values())
     local_databases = {copy.data.where: copy.database for copy in source.others.read_dirs}
@@ -62,9 +62,9 @@ def _read_data_dirs(state: ClusterState, source: RestoreSource, scratch: Path) -
         name = f"{host.name}:{directory.path}"
         if name in local_databases:
             status = read_database_auth(local_databases[name])
-        elif size := facts.data_dir.database_bytes:
+        elif facts.data_dir.database_bytes:
             with open_shell(host) as shell:
-                status = read_remote_database_auth(shell, f"{directory.path}/{MEMBER_DB_PATH}", size, scratch)
+                status = read_remote_database_auth(shell, f"{directory.path}/{MEMBER_DB_PATH}")
         else:
             return None
         return PreviousAuth(status, "directory", name, data_dir_timeline_number(directory, facts, unmanaged))

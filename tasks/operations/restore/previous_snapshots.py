@@ -32,6 +32,7 @@ from tasks.data.copies.restored_data import (
 )
 from tasks.data.copies.stored_copies import StoredCopies, list_stored_copies
 from tasks.data.kubernetes.api_server import find_api_servers
+from tasks.data.snapshots.capture.remote_database import read_remote_database_revision
 from tasks.data.snapshots.catalog import open_repository
 from tasks.errors import EtcdFlowsError, InputError, SnapshotDamaged
 from tasks.machines.hosts.facts import DataDir
@@ -49,7 +50,6 @@ from tasks.machines.timelines.previous_copies import (
 )
 from tasks.machines.timelines.record import Timeline, timeline_start_time
 from tasks.operations.restore.last_writes import LogPosition, TailObstacle, list_logged_writes
-from tasks.operations.restore.verification import read_database_revision
 
 PREVIOUS_DATA_REASON = "before a restore"
 
@@ -190,7 +190,9 @@ class _PreviousDataRun:
     @cached_property
     def reader(self) -> DataDirReader:
         cluster, facts, versions = self.state.cluster, self.state.facts, list_kubernetes_versions(self.state)
-        return DataDirReader(cluster, facts, self.scratch, PREVIOUS_DATA_REASON, self.replacement.read_dirs, versions)
+        return DataDirReader(
+            cluster, facts, self.scratch, PREVIOUS_DATA_REASON, [*self.replacement.read_dirs], versions
+        )
 
     @cached_property
     def stored(self) -> StoredCopies:
@@ -267,7 +269,7 @@ class _PreviousDataRun:
 
         def read_revision(host: Host) -> int:
             with open_shell(host) as shell:
-                return read_database_revision(shell, f"{paths[host.name]}/member/snap/db")
+                return read_remote_database_revision(shell, f"{paths[host.name]}/member/snap/db")
 
         revisions, _ = run_on_hosts(self.state.cluster.with_only_hosts(paths).hosts, in_thread(read_revision))
         return {directory: revisions[directory.host] for directory in group if directory.host in revisions}

@@ -21,14 +21,12 @@ from tasks.data.copies.latest import find_skipped_newer_snapshots
 from tasks.data.copies.restore_choice import RestoreSurvey, choose_data_to_restore, copy_named_data_dir
 from tasks.data.copies.restored_data import compare_only_head
 from tasks.data.copies.survey import CopySurvey
-from tasks.data.snapshots.capture.tasks import save_snapshot
 from tasks.data.snapshots.catalog import Catalog, SnapshotRepository, find_named_snapshot
 from tasks.data.snapshots.database.unpacking import is_packed_file
 from tasks.data.snapshots.download.pending_changes import open_repository_with_pending_changes
 from tasks.errors import EtcdFlowsError, Refused, SnapshotDamaged, SnapshotError, StoreCorrupt, join_remedies
 from tasks.health.advice.newest_backup import summarize_backups
 from tasks.health.advice.restore import build_salvage_command, list_other_sources
-from tasks.machines.etcd.members import MemberStatus
 from tasks.machines.install.identity import find_cluster_uuid
 from tasks.machines.timelines.previous_copies import UnreadCopy
 from tasks.operations.restore.fetch_source import (
@@ -46,6 +44,7 @@ from tasks.operations.restore.last_writes import (
     get_log_position,
     list_logged_writes,
 )
+from tasks.operations.restore.member_source import fetch_from_member
 from tasks.operations.restore.model import SnapshotChoice
 from tasks.operations.restore.source import RestoreSource
 
@@ -179,7 +178,7 @@ def _fetch_head(
         read_dir = survey.read_data_dir(head)
         return add_store_contents(state.cluster, _describe_data_dir(state, read_dir), repository) if read_dir else None
     try:
-        source = _fetch_from_member(state, copies.members.statuses[head.host], scratch)
+        source = fetch_from_member(state, copies.members.statuses[head.host], survey.reader)
     except SnapshotError as error:  # without a quorum, nobody can create etcd's users for etcd-flows
         emit("warning", Message("copying its data directory instead: ", error.message), host=head.host)
         copies.members = copies.members.without(head.host)
@@ -242,14 +241,15 @@ def _add_last_writes(
 def _fetch_named_data_dir(state: ClusterState, location: str, scratch: Path) -> RestoreSource:
     """Fetch the data of ``--from-data-dir``. A member that runs on it is asked for a snapshot, since it may write."""
     members = read_running_members(state.cluster, state, state.views)
+    reader = DataDirReader(state.cluster, state.facts, scratch)
     for name, copy in members.copies.items():
         if copy.name == location:
             try:
-                source = add_store_contents(state.cluster, _fetch_from_member(state, members.statuses[name], scratch))
+                source = add_store_contents(state.cluster, fetch_from_member(state, members.statuses[name], reader))
             except SnapshotError:
                 break
             return source if members.statuses[name].has_leader else _complete_named_data(state, source, copy, scratch)
-    read_dir = copy_named_data_dir(state, location, DataDirReader(state.cluster, state.facts, scratch))
+    read_dir = copy_named_data_dir(state, location, reader)
     source = add_store_contents(state.cluster, _describe_data_dir(state, read_dir))
     source = replace(source, others=replace(source.others, read_dirs=(read_dir,)))
     if read_dir.tail and list_logged_writes(read_dir.tail, get_log_position(source), None):
@@ -274,30 +274,6 @@ def _complete_named_data(state: ClusterState, source: RestoreSource, data: DataC
     return replace(source, others=replace(source.others, logged=tuple(logged), unread_logs=unread_logs))
 
 
-def _fetch_from_member(state: ClusterState, member: MemberStatus, scratch: Path) -> RestoreSource:
-    """Fetch a snapshot of a running member."""
-    cluster, data_dir = state.cluster, state.facts[member.name].data_dir
-    directory = scratch / f"member-{member.name}"
-    directory.mkdir(mode=0o700, exist_ok=True)
-    saved = save_snapshot(cluster.with_only_hosts([member.name]), directory / "snapshot.db")
-    source = read_source_file(cluster, saved.path, saved.digest)
-    taken_at = saved.started_at.timestamp()
-    if not member.has_leader:  # it may have received nothing for days, so its data is dated like a directory
-        # etcd writes to its database for each snapshot, also for that of a plan; to its log, it does not.
-        taken_at = min(taken_at, data_dir.database_written or taken_at, data_dir.log_written or taken_at)
-        facts = replace(saved.facts, etcd_cluster_id="", origin_cluster_id=member.cluster_id, written=taken_at)
-        saved = replace(saved, facts=replace(facts, keys=source.contents.keys))
-    return replace(
-        source,
-        name=f"{member.name}:{data_dir.path}",
-        taken_at=taken_at,
-        version=member.version,
-        cluster=cluster.name,
-        timeline=state.member(member.name).etcd or state.member(member.name).runs,
-        unstored=saved,
-    )
-
-
 def _describe_data_dir(state: ClusterState, read_dir: DataDirCopy) -> RestoreSource:
     """Describe a data directory that was copied to this machine; verify its database unless the replay has."""
     note = f"{read_dir.data.where}: read from a copy of the data directory"
@@ -313,6 +289,7 @@ def _describe_data_dir(state: ClusterState, read_dir: DataDirCopy) -> RestoreSou
         name=read_dir.data.where,
         taken_at=read_dir.data.last_write_time,
         version=read_dir.binaries.version,
+        started_with=read_dir.binaries.version if read_dir.hashkv else "",
         cluster=state.cluster.name,
         timeline=read_dir.timeline.number if read_dir.timeline else 0,
         notes=(note,),

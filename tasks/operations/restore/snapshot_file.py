@@ -1,4 +1,4 @@
-"""The file that every host gets: the source, without what must not be restored (:mod:`.contents`)."""
+"""What every host gets: the source, and an excerpt of it without what must not be restored (:mod:`.contents`)."""
 
 from collections.abc import Collection
 from dataclasses import replace
@@ -6,23 +6,26 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tasks.base.config.cluster import Cluster
-from tasks.base.output.progress import emit
-from tasks.data.snapshots.segments.rebuild import write_edited_snapshot
+from tasks.base.output.progress import report_if_slow
+from tasks.data.snapshots.database.contents import append_checksum, edit_database, translate_write_errors
+from tasks.data.snapshots.database.excerpt import write_excerpt
+from tasks.data.snapshots.segments.rebuild import write_compacted_copy
 from tasks.operations.restore.contents import REVOKED_TTL_BY_LEASE_OPTION, is_near_quota, plan_database_changes
 from tasks.operations.restore.declared_users import RestoredUsers
 from tasks.operations.restore.source import RestoreSource
 
 
 class SnapshotFile(NamedTuple):
-    """The file that every host gets, on the worker; ``RestoredData`` explains the fields."""
+    """The file that every host gets, on the worker; ``RestoredData`` and ``Restore`` explain the fields."""
 
     path: Path
+    excerpt: Path
     sha256: str
+    deleted_keys: frozenset[bytes]
     bytes: int
-    has_checksum: bool
     revision: int
     keys: int
-    compacted: bool = False
+    compacted: bool
 
 
 def prepare_snapshot_file(
@@ -34,7 +37,7 @@ def prepare_snapshot_file(
     names: Collection[str],
     users: RestoredUsers | None = None,
 ) -> SnapshotFile:
-    """Write the file, unless the source can be used as it is.
+    """Write and edit the excerpt. The source is used as it is, unless its history would fill the quota.
 
     Args:
         leases: Value of ``--leases``.
@@ -45,18 +48,21 @@ def prepare_snapshot_file(
         SnapshotError: There is not enough disk space.
     """
     contents, compacted = source.contents, is_near_quota(cluster, source.bytes)
-    ttl = REVOKED_TTL_BY_LEASE_OPTION[leases]
-    changes = plan_database_changes(contents, ttl, names, compacted=compacted, login=cluster.client_login)
+    changes = plan_database_changes(contents, REVOKED_TTL_BY_LEASE_OPTION[leases], names, login=cluster.client_login)
     if users and cluster.clients is not None:  # they include ours
         changes = replace(changes, admins=(), password_admin=None, buckets=users.buckets)
-    if not changes:
-        return SnapshotFile(
-            source.path, source.sha256, source.bytes, source.has_checksum, contents.last_record, contents.keys
-        )
-    deleted = sum(len(lease.keys) for lease in changes.revoke)
-    emit("detail", "preparing the snapshot for the restore" + ", without its history" * compacted)
+    with translate_write_errors(scratch), report_if_slow(f"preparing {source.path.name} for the restore"):
+        file = _drop_history(source, scratch) if compacted else source
+        excerpt = write_excerpt(file.path, scratch)
+        edit_database(excerpt, changes)
+    deleted_keys = frozenset(key for lease in changes.revoke for key in lease.keys)
+    revision, keys = changes.revision if deleted_keys else contents.last_record, contents.keys - len(deleted_keys)
+    return SnapshotFile(file.path, excerpt, file.sha256, deleted_keys, file.bytes, revision, keys, compacted)
+
+
+def _drop_history(source: RestoreSource, scratch: Path) -> RestoreSource:
     # A member's data, which is still to be stored as it is, has a directory of its own.
     target = source.path if source.path.parent == scratch else scratch / "prepared.db"
-    edited = write_edited_snapshot(source.path, target, changes)
-    revision = changes.revision if deleted else contents.last_record
-    return SnapshotFile(target, edited.sha256, edited.bytes, True, revision, contents.keys - deleted, compacted)
+    write_compacted_copy(source.path, target)
+    digest = append_checksum(target)
+    return replace(source, path=target, sha256=digest.sha256, bytes=digest.bytes)

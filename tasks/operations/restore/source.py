@@ -63,6 +63,7 @@ class RestoreSource:
         uuid: The UUID that etcd-flows has assigned to that cluster; empty if unknown.
         timeline: Number of its timeline; 0 if unknown.
         kubernetes_versions: The versions of Kubernetes, as in a manifest; empty if unknown.
+        started_with: The version of etcd that this run has started on this very file; empty for none.
         notes: Notes for the plan.
         unstored: A member's data as it was read, which the restore stores; None for a snapshot or a file.
     """
@@ -80,6 +81,7 @@ class RestoreSource:
     uuid: str = ""
     timeline: int = 0
     kubernetes_versions: tuple[str, ...] = ()
+    started_with: str = ""
     notes: tuple[str, ...] = ()
     unstored: SavedSnapshot | DataDirCopy | None = field(default=None, repr=False)
     others: OtherCopies = field(default_factory=OtherCopies)

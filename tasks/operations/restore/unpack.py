@@ -1,27 +1,27 @@
 """Place a snapshot's data on a host, next to the data in use, which is not changed."""
 
-import re
 import shlex
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
 from tasks.base.config.cluster import Host
 from tasks.errors import CommandFailed
-from tasks.machines.hosts.data_dir_files import PREPARED_RECORD_FILE
 from tasks.machines.hosts.kinds import get_host_kind
-from tasks.machines.install.binaries import version_dir
 from tasks.machines.install.data_dirs import base_data_dir_script, write_record_copy
 from tasks.machines.plans.model import RunContext, fingerprint
 from tasks.machines.ssh.scripts import load_script, shell_assignments
 from tasks.machines.ssh.shell import Shell
-from tasks.machines.ssh.transfer import SimilarData, push_file
-from tasks.operations.restore.model import RestoredData
+from tasks.machines.ssh.transfer import timeout_for_bytes
+from tasks.machines.ssh.upload import SimilarData, push_file
+from tasks.operations.restore.member_files import MemberFiles, PaddedFile, build_member_files
+from tasks.operations.restore.model import Restore, RestoredData
 from tasks.operations.restore.nearby_data import NearbyData
+from tasks.operations.restore.raft_index import choose_first_index
 
-MIN_UNPACK_BYTES_PER_SECOND = 4 << 20  # bytes per second; if etcdutl is slower than this, it times out
-#: What etcdutl says about a file with other content, or another size (etcdutl/snapshot/v3_snapshot.go).
-_CHECKSUM_FAILURE = re.compile("expected sha256|snapshot missing hash")
+_EXIT_SNAPSHOT_MISSING = 75  # of unpack.sh
+_SYNC_SECONDS = 300.0  # a sync may wait for all that other programs have written to the disk
 
 
 @dataclass(frozen=True)
@@ -41,7 +41,7 @@ class PushSnapshot:
         return fingerprint("push", self.data)
 
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
-        """Copy the file to the host in resumable ranges, and verify its SHA-256 there unless etcdutl will do that.
+        """Copy the file to the host in resumable ranges, and verify it there.
 
         Raises:
             HostError: The copy differs from the original, or there is not enough disk space.
@@ -53,16 +53,14 @@ class PushSnapshot:
         owner_shell.run(values + _CHECK_FREE_SPACE_SCRIPT, what=what)
         similar = None
         if self.nearby and self.nearby.saves_time(host, self.data.bytes):
-            similar = SimilarData(self.nearby.print_script(host), host.paths.data_dir)
-        _push_snapshot(owner_shell, self.local, self.data, verify=not self.data.has_checksum, similar=similar)
+            similar = self.nearby.locate(host)
+        _push_snapshot(owner_shell, self.local, self.data, similar)
 
 
-def _push_snapshot(
-    shell: Shell, local: Path, data: RestoredData, *, verify: bool, similar: SimilarData | None = None
-) -> None:
+def _push_snapshot(shell: Shell, local: Path, data: RestoredData, similar: SimilarData | None = None) -> None:
     host = shell.host
     file = pushed_snapshot_path(host, data)
-    push_file(shell, local, file, sha256=data.sha256, pack=host.connection == "ssh", verify=verify, similar=similar)
+    push_file(shell, local, file, sha256=data.sha256, pack=host.connection == "ssh", similar=similar)
 
 
 def pushed_snapshot_path(host: Host, data: RestoredData) -> str:
@@ -84,60 +82,55 @@ lacks=$(( needed - free - ${there%%[!0-9]*} ))
 
 @dataclass(frozen=True)
 class UnpackSnapshot:
-    """Create the new data directory with etcdutl, which compares the snapshot's checksum.
+    """Turn the file on the host into the new data directory, without copying it again."""
 
-    Args:
-        version: The version of the etcdutl to use, if that is not the host's current version yet.
-    """
-
-    local: Path
-    data: RestoredData
-    version: str = ""
+    restore: Restore = field(repr=False)
 
     def fingerprint(self) -> str:
         """See :class:`tasks.machines.plans.model.Action`."""
-        return fingerprint("unpack", self.data)
+        return fingerprint("unpack", self.restore.data, bool(choose_first_index(self.restore)))
 
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
-        """Create the new data directory. If the file on the host is damaged, as after a power cut, send it again."""
-        timeline, owner_shell = self.data.timeline.for_member(host.name), shell.as_owner_of(host.paths.data_dir)
-        write_record_copy(shell, timeline)
-        unpack = partial(
-            owner_shell.run,
-            unpack_snapshot_script(host, self.data, self.version),
-            stdin=[timeline.to_bytes()],
-            timeout=300.0 + self.data.bytes / MIN_UNPACK_BYTES_PER_SECOND,
-            what="unpacking",
-        )
-        try:
-            unpack()
-        except CommandFailed as error:
-            if not _CHECKSUM_FAILURE.search(error.last_lines):
-                raise
-            _push_snapshot(owner_shell, self.local, self.data, verify=True)
-            unpack()
+        """See :func:`create_data_dir`."""
+        create_data_dir(shell, self.restore.file, self.restore.data, build_member_files(self.restore, host))
+
+
+def create_data_dir(shell: Shell, local: Path, data: RestoredData, member_files: MemberFiles) -> None:
+    """Create the new data directory on a host. If an attempt that was given up has taken the file, send it again."""
+    host, (patch, files) = shell.host, member_files
+    files += (
+        PaddedFile("new-pages", patch.new_pages, len(patch.new_pages)),
+        PaddedFile("meta-pages", patch.meta_pages, len(patch.meta_pages)),
+    )
+    write_record_copy(shell, data.timeline.for_member(host.name))
+    owner_shell = shell.as_owner_of(host.paths.data_dir)
+    unpack = partial(
+        owner_shell.run,
+        unpack_snapshot_script(host, data, patch.offset, files),
+        stdin=[file.content for file in files],
+        timeout=timeout_for_bytes(len(patch.new_pages)) + _SYNC_SECONDS,
+        what="unpacking",
+    )
+    try:
+        unpack()
+    except CommandFailed as error:
+        if error.code != _EXIT_SNAPSHOT_MISSING:
+            raise
+        _push_snapshot(owner_shell, local, data)
+        unpack()
 
 
 _UNPACK_SCRIPT = load_script(__file__, "unpack.sh")
 
 
-def unpack_snapshot_script(host: Host, data: RestoredData, version: str = "") -> str:
-    """A script that creates the new data directory, then removes the file; it reads the directory's record."""
-    timeline = data.timeline
-    options = [
-        f"--name={host.name}",
-        f"--initial-cluster={timeline.initial_cluster}",
-        f"--initial-cluster-token={timeline.token}",
-        f"--initial-advertise-peer-urls={host.peer_url}",
-        *([f"--bump-revision={data.revision_bump}", "--mark-compacted"] if data.revision_bump else []),
-        *([] if data.has_checksum else ["--skip-hash-check"]),
-    ]
+def unpack_snapshot_script(host: Host, data: RestoredData, offset: int, files: Sequence[PaddedFile]) -> str:
+    """A script that creates the new data directory; it reads the contents of the files.
+
+    Args:
+        offset: Where the new pages of the patch start.
+    """
     values = shell_assignments(
-        base=host.paths.data_dir,
-        new=data.data_dir(host),
-        file=pushed_snapshot_path(host, data),
-        etcdutl=f"{version_dir(host, version) if version else host.paths.install_dir}/etcdutl",
-        record=PREPARED_RECORD_FILE,
-        size=str(len(timeline.for_member(host.name).to_bytes())),
+        base=host.paths.data_dir, new=data.data_dir(host), file=pushed_snapshot_path(host, data), offset=str(offset)
     )
-    return f"{values}set -- {shlex.join(options)}\n{_UNPACK_SCRIPT}"
+    arguments = [word for file in files for word in (file.path, str(len(file.content)), str(file.size))]
+    return f"{values}set -- {shlex.join(arguments)}\n{_UNPACK_SCRIPT}"

@@ -4,18 +4,14 @@ Everything before the first revision of the restored cluster is compacted, and t
 of keys is that of the snapshot, however much clients write in the meantime (seen with etcd 3.5 and 3.6).
 """
 
-import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-
-from pydantic_core import from_json
 
 from tasks.base.config.cluster import Host
 from tasks.base.messages import Command, Message
 from tasks.base.output.progress import emit
 from tasks.base.output.units import plural
 from tasks.base.run import task
-from tasks.base.untrusted_input import translate_parse_errors
 from tasks.data.cluster.data_dir_reader import restore_scratch_dir
 from tasks.data.cluster.hashes import (
     HashesByMember,
@@ -24,6 +20,7 @@ from tasks.data.cluster.hashes import (
     get_full_hashes,
     has_equal_hashes,
 )
+from tasks.data.snapshots.capture.remote_database import read_remote_database_revision
 from tasks.data.snapshots.verify.temporary_member import (
     MEMBER_DISK_OVERHEAD_BYTES,
     TemporaryMemberFailed,
@@ -35,7 +32,6 @@ from tasks.machines.etcd.errors import HistoryCompacted
 from tasks.machines.etcd.members import (
     MemberStatus,
     hashkv_timeout,
-    last_error_line,
 )
 from tasks.machines.install.actions import readiness_timeout, wait_until_ready
 from tasks.machines.install.download import fetch_worker_tools
@@ -48,7 +44,7 @@ from tasks.operations.restore.model import Restore
 
 
 def run_trial_start(restore: Restore, context: RunContext) -> None:
-    """Start etcd on the data that the hosts get, on this machine.
+    """Start etcd on the data that the hosts get, on this machine; if it has run on the source, only on the excerpt.
 
     If that is impossible for a reason that says nothing about the data, such as a lack of disk space, only warn.
 
@@ -56,35 +52,17 @@ def run_trial_start(restore: Restore, context: RunContext) -> None:
         SnapshotError: etcd can't use the data.
     """
     cluster, data = context.cluster, restore.data
+    has_started = data.source.started_with == cluster.release.version and not data.compacted
     try:
-        with restore_scratch_dir(cluster, data.bytes + MEMBER_DISK_OVERHEAD_BYTES) as scratch:
-            binaries = fetch_worker_tools(cluster)
-            # If the file has a checksum, it was compared or written here, and each host compares it too.
-            with serve_snapshot_temporarily(restore.file, binaries, scratch, skip_hash_check=True):
+        with restore_scratch_dir(cluster, (0 if has_started else data.bytes) + MEMBER_DISK_OVERHEAD_BYTES) as scratch:
+            database, binaries = restore.excerpt if has_started else restore.file, fetch_worker_tools(cluster)
+            # If the file has a checksum, it was compared or written here.
+            with serve_snapshot_temporarily(database, binaries, scratch, skip_hash_check=True, excerpt=restore.excerpt):
                 pass
     except TemporaryMemberFailed, SnapshotDamaged:
         raise
     except SnapshotError as error:
         emit("warning", Message("etcd could not be started on the data here before the restore: ", error.message))
-
-
-def read_database_revision(shell: Shell, database: str) -> int:
-    """Read the newest revision in the database of a stopped member, with etcdutl on its host.
-
-    Raises:
-        CommandFailed: It can't be read.
-    """
-    host = shell.host
-    command = [f"{host.paths.install_dir}/etcdutl", "snapshot", "status", database, "-w", "json"]
-    # etcdutl reads all pages, without read-ahead: 224 s for 8 GiB that were no longer in the cache.
-    fill_cache = f"read_file {shlex.quote(database)} >/dev/null 2>&1 || :\n"
-    script = f"{fill_cache}as_owner {shlex.join([host.paths.data_dir, *command])}\n"
-    output = shell.run(script, timeout=600, check=False)
-    if not output.ok:
-        message = f"the revision of {database} can't be read: {last_error_line(output.stderr)}"
-        raise CommandFailed(message, host=host.name, remedy="run it again")
-    with translate_parse_errors(host.name):
-        return int(from_json(output.text)["revision"])
 
 
 @dataclass(frozen=True)
@@ -106,14 +84,14 @@ class CompareRevision:
         return "compare"
 
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
-        """Read the revision with etcdutl.
+        """Read the revision from the database.
 
         Raises:
             Refused: The member has accepted writes until it was stopped.
         """
         try:
-            revision = read_database_revision(shell, self.database)
-        except CommandFailed:
+            revision = read_remote_database_revision(shell, self.database)
+        except CommandFailed, SnapshotDamaged:
             if self.was_running:
                 raise
             return

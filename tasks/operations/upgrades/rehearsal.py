@@ -40,8 +40,9 @@ from tasks.machines.etcd.connect import ReachableMembers, find_reachable_members
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.install.config import render_etcd_env
 from tasks.machines.releases.etcd_versions import minor_version_of
+from tasks.machines.ssh.download import pull_file
 from tasks.machines.ssh.shell import open_shell
-from tasks.machines.ssh.transfer import pull_file, push_file
+from tasks.machines.ssh.upload import push_file
 from tasks.operations.upgrades.remote_scratch import (
     ETCD_BINARIES_DISK_BYTES,
     RemoteScratchDir,

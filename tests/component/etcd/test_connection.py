@@ -135,7 +135,7 @@ def test_old_revisions_can_be_hashed_and_counted_until_they_are_compacted(
 
 def test_a_host_prints_a_snapshot_of_another_member(members: list[Member], tmp_path: Path) -> None:
     revision, host = write_keys(members[0], b"/nearby"), members[1].host
-    content = Shell(host).run(RunningMember(members[0].host).print_script(host)).stdout
+    content = Shell(host).run(RunningMember(members[0].host).locate(host).print_script).stdout
     assert hashlib.sha256(content[:-32]).digest() == content[-32:]
     assert snapshot_revision(content, members[0].cluster.release.version, tmp_path / "snapshot.db") == revision
     assert list(Path(host.paths.record_dir).glob("capture-*")) == []

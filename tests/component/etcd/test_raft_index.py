@@ -11,7 +11,6 @@ import pytest
 from tasks.base.config.release import NEWEST_ETCD_VERSIONS
 from tasks.data.snapshots.replay.member_log import read_member_log
 from tasks.machines.etcd.rpc import import_etcd3
-from tasks.machines.ssh.shell import Shell
 from tasks.operations.restore.raft_index import compute_first_index, raise_raft_index
 from tests.support.etcd.members import Member, raw_client
 
@@ -45,8 +44,7 @@ def test_an_old_token_is_rejected_and_later_writes_survive_a_crash(
     member.etcdctl("--user=root:pw", "snapshot", "save", str(file)).check_returncode()
     restore(member, file)
     index, data_dir = compute_first_index(20260101000000), member.host.paths.data_dir
-    for _ in range(2):  # the step may be repeated
-        raise_raft_index(Shell(member.host), data_dir, index)
+    raise_raft_index(Path(data_dir), index)
     member.start()
     assert try_old_token(member) == grpc.StatusCode.UNAUTHENTICATED
 

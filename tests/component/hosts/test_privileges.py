@@ -16,6 +16,7 @@ import pytest
 
 from tasks.base.config.ownership import describe_foreign_control
 from tasks.data.cluster.state import build_cluster_state
+from tasks.data.snapshots.database.excerpt import DatabasePatch
 from tasks.errors import CommandFailed, CommandTimeout, EtcdFlowsError
 from tasks.health.advice.diagnoses import diagnose
 from tasks.health.advice.evidence import Evidence
@@ -26,14 +27,15 @@ from tasks.machines.hosts.kinds import get_host_kind
 from tasks.machines.install import data_dirs
 from tasks.machines.install.actions import chown_script, mkdir_script
 from tasks.machines.install.removal import RemoveMemberFiles
+from tasks.machines.ssh.download import pull_file
 from tasks.machines.ssh.scripts import PRIVILEGE_FUNCTIONS
 from tasks.machines.ssh.shell import FileWrite, Shell
-from tasks.machines.ssh.transfer import pull_file
 from tasks.machines.timelines.record import StateFile
 from tasks.operations.control_plane.phases import DeleteNodes, PullImages
 from tasks.operations.control_plane.prepare import _read_node_facts
 from tasks.operations.monitoring.flow_metrics import edit_remote_file
-from tasks.operations.restore.unpack import PushSnapshot, UnpackSnapshot
+from tasks.operations.restore.member_files import MemberFiles, PaddedFile
+from tasks.operations.restore.unpack import PushSnapshot, create_data_dir
 from tasks.operations.restore.verification import CompareRevision
 from tests.support.config import etcd_specs
 from tests.support.hosts.hostile_user import (
@@ -72,17 +74,10 @@ NAMES = (
     f".{NEW}.part/.snapshot.db.etcd-flows-{SNAPSHOT_SHA256[:8]}",
 )
 
-#: Like the real one, it writes to the database that it is given; it would write much more than this.
-ETCDUTL = """#!/bin/sh
-if [ "$2" = status ]; then echo >>"$3"; echo '{"revision": 1}'; exit; fi
-while [ $# -gt 0 ]; do [ "$1" != --data-dir ] || mkdir -p "$2/member"; shift; done
-"""
-
 
 @pytest.fixture(params=SHELLS)
 def machine(request: pytest.FixtureRequest) -> Iterator[HostileHost]:
     with create_hostile_host(request.param) as machine:
-        write_file(Path(machine.host.paths.install_dir, "etcdutl"), ETCDUTL, 0o755)
         write_file(machine.root / "snapshot.db", SNAPSHOT)
         yield machine
 
@@ -91,7 +86,8 @@ def restore(machine: HostileHost) -> None:
     data = make_restored_data(etcd_specs.make_cluster(machine.host))
     data = replace(data, sha256=SNAPSHOT_SHA256, bytes=len(SNAPSHOT))
     machine.apply(PushSnapshot(machine.root / "snapshot.db", data))
-    machine.apply(UnpackSnapshot(machine.root / "snapshot.db", data))
+    member_files = MemberFiles(DatabasePatch(4, b"pages", b"A"), (PaddedFile("member/wal/0.wal", b"log", 9),))
+    create_data_dir(Shell(machine.host), machine.root / "snapshot.db", data, member_files)
 
 
 def create_empty(machine: HostileHost) -> None:
@@ -135,7 +131,7 @@ STEPS: dict[str, Callable[[HostileHost], object]] = {
     "prune": prune,
     "observe": observe,
     "copy a database": copy_database,
-    "compare": lambda machine: machine.apply(CompareRevision(f"{machine.data / OLD}/member/snap/db", 1)),
+    "compare": lambda machine: machine.apply(CompareRevision(f"{machine.data / OLD}/member/snap/db", 1, False)),
     "start another tool's member": lambda machine: Shell(machine.with_existing_setup).run("etcd_place"),
     "change the owner": lambda machine: Shell(machine.host).run(chown_script(str(machine.data), "bin:")),
     "destroy": lambda machine: machine.apply(RemoveMemberFiles((), (), str(machine.data)), machine.without_systemd),

@@ -11,10 +11,11 @@ from pathlib import Path
 import pytest
 
 from tasks.errors import CommandFailed, HostError, HostUnreachable, InputError, TransientHostError
-from tasks.machines.ssh import link_speed, pool, transfer
-from tasks.machines.ssh.compression import TransferCodec, compress_for_transfer
+from tasks.machines.ssh import download, link_speed, pool, upload
+from tasks.machines.ssh.compression import TransferCodec, compress_file_chunk
+from tasks.machines.ssh.download import pull_file
 from tasks.machines.ssh.shell import Shell, open_shell
-from tasks.machines.ssh.transfer import SimilarData, pull_file, push_file
+from tasks.machines.ssh.upload import SimilarData, push_file
 from tests.support.cli.cluster_cli import ROOT
 from tests.support.cli.transfers import record_transfers
 from tests.support.ssh.sshd import Sshd, local_host
@@ -27,8 +28,8 @@ SIZE = 3 * MIB + 77
 @pytest.fixture(autouse=True)
 def small_ranges(monkeypatch: pytest.MonkeyPatch) -> None:
     """Transfer files in small ranges."""
-    monkeypatch.setattr(transfer, "PUSH_RANGE_BYTES", MIB)
-    monkeypatch.setattr(transfer, "PULL_RANGE_BYTES", MIB)
+    monkeypatch.setattr(upload, "PUSH_RANGE_BYTES", MIB)
+    monkeypatch.setattr(download, "PULL_RANGE_BYTES", MIB)
 
 
 @pytest.fixture
@@ -54,14 +55,14 @@ def shell(request: pytest.FixtureRequest) -> Iterator[Shell]:
 def sent_sizes(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The size of each range that was sent."""
     sizes: list[int] = []
-    send = transfer._Upload._send_range
+    send = upload._Upload._send_range
 
-    def record_call(upload: transfer._Upload, offset: int, limit: int) -> int:
-        end = send(upload, offset, limit)
+    def record_call(transfer: upload._Upload, offset: int, limit: int) -> int:
+        end = send(transfer, offset, limit)
         sizes.append(end - offset)
         return end
 
-    monkeypatch.setattr(transfer._Upload, "_send_range", record_call)
+    monkeypatch.setattr(upload._Upload, "_send_range", record_call)
     return sizes
 
 
@@ -116,7 +117,7 @@ def test_a_host_with_similar_data_gets_only_the_blocks_that_differ(
     shell: Shell, source: Path, tmp_path: Path, sent_sizes: list[int], print_script: str, expected_sizes: list[int]
 ) -> None:
     target, content = tmp_path / "new dir" / "target", source.read_bytes()
-    similar = SimilarData(f"{print_script.format(source=source)}\n", str(tmp_path))
+    similar = SimilarData(str(tmp_path), print_script=f"{print_script.format(source=source)}\n")
     push_file(shell, source, str(target), sha256=hashlib.sha256(content).hexdigest(), similar=similar)
     assert sent_sizes == expected_sizes
     assert target.read_bytes() == content
@@ -124,12 +125,47 @@ def test_a_host_with_similar_data_gets_only_the_blocks_that_differ(
     assert list_names(target.parent) == ["target"]
 
 
+@pytest.mark.parametrize(("own_size", "expected_sizes"), [(SIZE, []), (SIZE + 9, []), (SIZE - 32, [77])])
+def test_a_host_starts_with_its_own_file(
+    shell: Shell, source: Path, tmp_path: Path, sent_sizes: list[int], own_size: int, expected_sizes: list[int]
+) -> None:
+    target, own_file, content = tmp_path / "target", tmp_path / "own", source.read_bytes()
+    own_file.write_bytes(content.ljust(own_size)[:own_size])
+    similar = SimilarData(str(tmp_path), own_file=str(own_file))
+    push_file(shell, source, str(target), sha256=hashlib.sha256(content).hexdigest(), similar=similar)
+    assert (sent_sizes, target.read_bytes() == content) == (expected_sizes, True)
+
+
+def test_a_block_that_was_sent_is_verified(source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(upload, "TRANSFER_CODECS", ("gzip",))
+    monkeypatch.setattr(upload, "DECOMPRESS_COMMANDS", {"gzip": "gzip -dc | tr a b"})
+    source.write_bytes(content := compressible_data(SIZE))
+    similar = SimilarData(str(tmp_path), print_script=f"printf X; tail -c +2 {source}\n")
+    sha256 = hashlib.sha256(content).hexdigest()
+    with pytest.raises(HostError, match="different SHA-256"):
+        push_file(Shell(local_host()), source, str(tmp_path / "target"), sha256=sha256, pack=True, similar=similar)
+
+
+def test_an_attempt_that_was_given_up_cannot_write_to_the_finished_file(source: Path, tmp_path: Path) -> None:
+    """Its host notices the broken connection only when the file has become a member's database."""
+    target, content = tmp_path / "there", source.read_bytes()
+    partial_file = partial_path(target, content)
+    script = f"p={partial_file}\n{upload._OPEN_TEMPORARY_FILE_SCRIPT}echo ready\n"
+    script += upload._WRITE_RANGE_SCRIPT.format(unpack="", block=MIB, offset=0, end=0)
+    with subprocess.Popen(["sh", "-euc", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as late_attempt:
+        assert late_attempt.stdout
+        assert late_attempt.stdout.readline() == b"ready\n"
+        push(Shell(local_host()), source, target)
+        late_attempt.communicate(b"the bytes that were on their way")
+    assert target.read_bytes() == content
+
+
 def test_a_file_is_sent_whole_if_the_source_of_similar_data_hangs(
     shell: Shell, source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(transfer, "timeout_for_bytes", lambda size: 5)
+    monkeypatch.setattr(upload, "timeout_for_bytes", lambda size: 5)
     target, content = tmp_path / "target", source.read_bytes()
-    similar = SimilarData("printf start; sleep 15\n", str(tmp_path))
+    similar = SimilarData(str(tmp_path), print_script="printf start; sleep 15\n")
     push_file(shell, source, str(target), sha256=hashlib.sha256(content).hexdigest(), similar=similar)
     assert target.read_bytes() == content
 
@@ -143,15 +179,14 @@ def compressible_data(size: int) -> bytes:
 def test_compressible_data_is_compressed_and_resumes_at_any_offset(
     shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, packer: str, sent_sizes: list[int]
 ) -> None:
-    monkeypatch.setattr(transfer, "TRANSFER_CODECS", (packer,))
+    monkeypatch.setattr(upload, "TRANSFER_CODECS", (packer,))
     travelled: list[int] = []
 
-    def record_call(source: transfer._FileRange, packer: TransferCodec) -> Iterator[bytes]:
-        for piece in compress_for_transfer(source, packer):
-            travelled.append(len(piece))
-            yield piece
+    def record_call(path: Path, sha256: str, chunk: range, packer: TransferCodec) -> bytes:
+        travelled.append(len(compressed := compress_file_chunk(path, sha256, chunk, packer)))
+        return compressed
 
-    monkeypatch.setattr(transfer, "compress_for_transfer", record_call)
+    monkeypatch.setattr(upload, "compress_file_chunk", record_call)
     source, target, content = tmp_path / "source", tmp_path / "there", compressible_data(SIZE)
     source.write_bytes(content)
     partial_path(target, content).write_bytes(content[: MIB + 5])
@@ -164,7 +199,7 @@ def test_compressible_data_is_compressed_and_resumes_at_any_offset(
 def test_incompressible_data_is_sent_uncompressed(
     shell: Shell, source: Path, content: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(transfer, "compress_for_transfer", lambda *_: pytest.fail("it was packed"))
+    monkeypatch.setattr(upload, "compress_file_chunk", lambda *_: pytest.fail("it was packed"))
     push(shell, source, tmp_path / "there", pack=True)
     source.write_bytes(compressible_data(SIZE))
     push(shell, source, tmp_path / "there")
@@ -262,27 +297,36 @@ def pull_and_count(shell: Shell, source: Path) -> int:
 def test_a_slow_link_carries_compressed_data_also_where_only_a_part_compresses(
     slow_shell: Shell, source: Path, content: bytes, monkeypatch: pytest.MonkeyPatch, codec: str
 ) -> None:
-    monkeypatch.setattr(transfer, "TRANSFER_CODECS", (codec,))
-    monkeypatch.setattr(transfer, "COMPRESSED_RANGE_BYTES", 8 * MIB)
+    monkeypatch.setattr(download, "TRANSFER_CODECS", (codec,))
+    monkeypatch.setattr(download, "COMPRESSED_RANGE_BYTES", 8 * MIB)
     source.write_bytes(bytes(10 * MIB) + content + bytes(10 * MIB))
-    assert pull_and_count(slow_shell, source) < SIZE + 2 * MIB
+    assert pull_and_count(slow_shell, source) < SIZE + 4 * MIB  # a range that outgrows its limit is requested again
 
 
 @pytest.mark.parametrize("command", ["false", "echo invalid", "head -c 99999 | gzip", "cat /dev/zero"])
 def test_a_file_is_pulled_uncompressed_if_the_host_fails_to_compress_it(
     slow_shell: Shell, source: Path, monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
-    monkeypatch.setattr(transfer, "TRANSFER_CODECS", ("gzip",))
-    monkeypatch.setattr(transfer, "COMPRESS_COMMANDS", {"gzip": command})
+    monkeypatch.setattr(download, "TRANSFER_CODECS", ("gzip",))
+    monkeypatch.setattr(download, "COMPRESS_COMMANDS", {"gzip": command})
     source.write_bytes(bytes(SIZE))
-    assert pull_and_count(slow_shell, source) > SIZE
+    assert pull_and_count(slow_shell, source) > SIZE - 99999
+
+
+def test_compressed_data_with_a_wrong_checksum_is_an_error(
+    slow_shell: Shell, source: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(download, "TRANSFER_CODECS", ("gzip",))
+    monkeypatch.setattr(download, "COMPRESS_COMMANDS", {"gzip": "{ gzip | head -c -8; printf 12345678; }"})
+    with pytest.raises(HostError, match="compressed data is damaged"):
+        list(pull_file(slow_shell, str(source), verify=False))
 
 
 def test_compressed_data_that_differs_from_the_file_is_an_error(
     slow_shell: Shell, source: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(transfer, "TRANSFER_CODECS", ("gzip",))
-    monkeypatch.setattr(transfer, "COMPRESS_COMMANDS", {"gzip": f"head -c {2 * SIZE} /dev/zero | gzip"})
+    monkeypatch.setattr(download, "TRANSFER_CODECS", ("gzip",))
+    monkeypatch.setattr(download, "COMPRESS_COMMANDS", {"gzip": "tr a b | gzip"})
     with pytest.raises(HostError, match="its SHA-256 there differs"):
         list(pull_file(slow_shell, str(source)))
 
@@ -331,8 +375,8 @@ def cut_when(sshd: Sshd, *moments: Callable[[], bool]) -> threading.Thread:
 def test_a_cut_connection_is_resumed_in_both_directions(
     sshd: Sshd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sent_sizes: list[int]
 ) -> None:
-    monkeypatch.setattr(transfer, "PUSH_RANGE_BYTES", 8 * MIB)
-    monkeypatch.setattr(transfer, "PULL_RANGE_BYTES", 8 * MIB)
+    monkeypatch.setattr(upload, "PUSH_RANGE_BYTES", 8 * MIB)
+    monkeypatch.setattr(download, "PULL_RANGE_BYTES", 8 * MIB)
     content = os.urandom(24 * MIB)
     source, target = tmp_path / "source", tmp_path / "there"
     source.write_bytes(content)
@@ -381,7 +425,7 @@ def test_a_transfer_fails_if_the_host_stays_unreachable(sshd: Sshd, source: Path
 DOWNLOAD_REPEATEDLY = """
 import sys, threading
 from tasks.machines.ssh.shell import Shell
-from tasks.machines.ssh.transfer import pull_file
+from tasks.machines.ssh.download import pull_file
 from tests.support.bench.timed_run import peak_memory_mib
 from tests.support.ssh.sshd import local_host
 

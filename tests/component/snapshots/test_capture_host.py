@@ -19,7 +19,7 @@ from tasks.machines.etcd import etcdctl
 from tasks.machines.etcd.connect import connect_member
 from tasks.machines.etcd.etcdctl import STALE_CAPTURE_SECONDS
 from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS
-from tasks.machines.ssh import link_speed, transfer, unnamed_file
+from tasks.machines.ssh import download, link_speed, unnamed_file
 from tasks.machines.ssh.pool import close_all_connections, reserve_connection
 from tests.lab.system import wait_until
 from tests.support.etcd.members import Member
@@ -149,7 +149,7 @@ def test_a_snapshot_outlasts_broken_connections_as_long_as_it_is_read(
         client.put(b"/a", os.urandom(1 << 20))
     host = replace(member.host, connection="ssh", ssh=sshd.host().ssh)
     monkeypatch.setattr(unnamed_file, "MAX_IDLE_SECONDS", 10)
-    monkeypatch.setattr(transfer, "PULL_RANGE_BYTES", 64 << 10)
+    monkeypatch.setattr(download, "PULL_RANGE_BYTES", 64 << 10)
     content = b""
     with open_snapshot_capture(replace(member.cluster, hosts=(host,)), host) as capture:
         for piece in capture:

@@ -57,7 +57,7 @@ def make_restore(state: ClusterState, *, named: bool = True, creates_cluster: bo
         members = members.with_only_hosts(state.facts)
     origin = TimelineSource("snapshot", SNAPSHOT, source.timeline, source.revision)
     timeline = new_timeline(members, RESTORED_TIMELINE, "uuid-1", "token", origin)
-    data = RestoredData(timeline, source, "a" * 64, 20512, True, 100, 20, 1_000_000_000, lost_hosts=state.lost_hosts)
+    data = RestoredData(timeline, source, "a" * 64, 20512, 100, 20, 1_000_000_000, lost_hosts=state.lost_hosts)
     choice = SnapshotChoice(SNAPSHOT if named else "")
     request = RestoreRequest(choice, lost_hosts=state.lost_hosts, creates_cluster=creates_cluster)
     data = replace(data, creates_cluster=creates_cluster)
@@ -68,7 +68,8 @@ def make_restore(state: ClusterState, *, named: bool = True, creates_cluster: bo
     ]
     facts = {name: _with_open_files(state.cluster.host(name), host_facts) for name, host_facts in state.facts.items()}
     state = replace(state, facts=facts)
-    return Restore(state, request, data, Path("snapshot.db"), source_comparison=DataComparison(tuple(copies)))
+    files = Path("snapshot.db"), Path("excerpt.db")
+    return Restore(state, request, data, *files, source_comparison=DataComparison(tuple(copies)))
 
 
 def _with_open_files(host: Host, facts: HostFacts) -> HostFacts:

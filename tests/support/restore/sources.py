@@ -48,7 +48,7 @@ def make_restored_data(
     source = make_source(name, contents=contents, timeline=20261101000000)
     origin = Origin("snapshot", name, source.timeline, source.revision)
     timeline = new_timeline(restored_cluster, TIMELINE_NUMBER, "uuid-1", "fresh", origin, clone=clone)
-    return replace(RestoredData(timeline, source, "a" * 64, 20512, True, 100, 20, 1_000_000_000), **changes)
+    return replace(RestoredData(timeline, source, "a" * 64, 20512, 100, 20, 1_000_000_000), **changes)
 
 
 def fetch_choice(restored_cluster: Cluster, choice: SnapshotChoice, scratch: Path) -> RestoreSource:

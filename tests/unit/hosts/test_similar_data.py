@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from tasks.errors import CommandFailed
-from tasks.machines.ssh import transfer
+from tasks.machines.ssh import upload
 from tasks.machines.ssh.compression import DECOMPRESS_COMMANDS
 from tasks.machines.ssh.shell import open_shell
-from tasks.machines.ssh.transfer import SimilarData, push_file
+from tasks.machines.ssh.upload import SimilarData, push_file
 from tests.support.ssh.sshd import local_host
 
 
@@ -22,13 +22,13 @@ def test_a_failed_decompression_does_not_leave_the_similar_data_as_the_file(
     content = b"new " * 1000
     source.write_bytes(content)
     other.write_bytes(b"old " * 1000)
-    monkeypatch.setattr(transfer, "TRANSFER_CODECS", ("gzip",))
+    monkeypatch.setattr(upload, "TRANSFER_CODECS", ("gzip",))
     outcome: AbstractContextManager[object] = nullcontext()
     if is_killed:
         monkeypatch.setitem(DECOMPRESS_COMMANDS, "gzip", "sh -c 'cat >/dev/null; exit 137'")
         outcome = pytest.raises(CommandFailed, match="the input ended early")
 
-    sha256, similar = hashlib.sha256(content).hexdigest(), SimilarData(f"cat {other}\n", str(tmp_path))
+    sha256, similar = hashlib.sha256(content).hexdigest(), SimilarData(str(tmp_path), own_file=str(other))
     with outcome, open_shell(local_host()) as shell:
-        push_file(shell, source, str(target), sha256=sha256, pack=True, verify=False, similar=similar)
+        push_file(shell, source, str(target), sha256=sha256, pack=True, similar=similar)
     assert not target.exists() if is_killed else target.read_bytes() == content

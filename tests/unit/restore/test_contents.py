@@ -12,8 +12,15 @@ from tasks.base.config.hosts import ClientLogin
 from tasks.base.config.secrets import SecretRef
 from tasks.base.overrides import Override
 from tasks.data.snapshots.database.bolt_file import BoltEditor, BoltFile
-from tasks.data.snapshots.database.contents import DatabaseContents, DatabaseLease, PasswordUser, read_database_contents
-from tasks.data.snapshots.segments.rebuild import FALLBACK_LEASE_TTL_SECONDS, write_edited_snapshot
+from tasks.data.snapshots.database.contents import (
+    DatabaseContents,
+    DatabaseLease,
+    PasswordUser,
+    edit_database,
+    read_database_contents,
+)
+from tasks.data.snapshots.database.excerpt import compute_patch
+from tasks.data.snapshots.segments.rebuild import FALLBACK_LEASE_TTL_SECONDS, write_compacted_copy
 from tasks.errors import Refused
 from tasks.machines.etcd.members import AuthStatus
 from tasks.operations.restore.auth import PreviousAuth
@@ -183,7 +190,7 @@ def test_missing_users_are_added_to_the_file(tmp_path: Path) -> None:
     before = read_database_contents(db)
     assert (before.auth_revision, before.root_users) == (7, ("root",))
     assert before.auth_enabled
-    write_edited_snapshot(db, db, plan_database_changes(before, 0, NAMES))
+    edit_database(db, plan_database_changes(before, 0, NAMES))
     users = tuple(sorted({"root", *USERS}))
     assert read_database_contents(db) == replace(before, users=users, root_users=users)
 
@@ -253,12 +260,13 @@ def test_keys_with_short_leases_are_left_out_of_a_copy(tmp_path: Path) -> None:
         editor.commit()
     before = db.read_bytes()
     fetched = replace(source(read_database_contents(db)), path=db)
-    files = [prepare_snapshot_file(make_cluster(), fetched, "", scratch, names=NAMES) for _ in range(2)]
-    assert files[0] == files[1], "a run that continues gives the other members the same data"
-    after = read_database_contents(files[0].path)
-    assert (after.revision, after.keys, after.leases) == (files[0].revision, files[0].keys, ()) == (4, 1, ())
+    file = prepare_snapshot_file(make_cluster(), fetched, "", scratch, names=NAMES)
+    patch = compute_patch(file.path, file.excerpt)
     assert db.read_bytes() == before, "a member's data is stored as it was read"
-    assert prepare_snapshot_file(make_cluster(), fetched, "keep", scratch, names=NAMES).path == db
+    patch.apply(db)
+    after = read_database_contents(db)
+    assert (after.revision, after.keys, after.leases) == (file.revision, file.keys, ()) == (4, 1, ())
+    assert file.deleted_keys == {b"leader"}
 
 
 def test_a_large_database_is_restored_without_its_history(tmp_path: Path) -> None:
@@ -272,8 +280,7 @@ def test_a_large_database_is_restored_without_its_history(tmp_path: Path) -> Non
         editor.commit()
     restored_cluster = specs.make_cluster(quota="1MiB")
     assert [is_near_quota(restored_cluster, count) for count in (900_000, 950_000)] == [False, True]
-    changes = plan_database_changes(read_database_contents(db), 0, (), compacted=True)
-    write_edited_snapshot(db, db, changes)
+    write_compacted_copy(db, db)
     with BoltFile(db) as file:
         assert [struct.unpack(">Q", key[:8])[0] for key, _ in file.items(b"key")] == [7, 9]
     after = read_database_contents(db)

@@ -80,11 +80,6 @@ def test_hosts_get_another_version_after_the_last_rollback_and_before_any_gets_t
         False,
         True,
     ]
-    assert [step.action.version for step in plan.steps if isinstance(step.action, UnpackSnapshot)] == [
-        "3.7.4",
-        "3.7.4",
-        "",
-    ]
 
 
 def test_the_newest_data_is_compared_with_the_member_that_ran_until_it_was_stopped() -> None:

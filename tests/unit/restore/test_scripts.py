@@ -4,21 +4,22 @@ import os
 import socket
 import subprocess
 import sys
-import time
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
-from tasks.machines.hosts.data_dir_files import PREPARED_RECORD_FILE
+from tasks.base.config.cluster import Host
 from tasks.machines.hosts.kinds.kill_timer import SAFE_TO_KILL_SCRIPT
 from tasks.machines.install.actions import member_wait_script, run_member_wait_script
 from tasks.machines.install.data_dirs import base_data_dir_script
 from tasks.machines.install.liveness import liveness_script
 from tasks.machines.ssh.scripts import SCRIPT_FUNCTIONS, shell_assignments
-from tasks.machines.timelines.record import parse_timeline
 from tasks.operations.maintenance.defragment import DefragmentAtStart
+from tasks.operations.restore.member_files import PaddedFile
+from tasks.operations.restore.model import RestoredData
 from tasks.operations.restore.unpack import _CHECK_FREE_SPACE_SCRIPT, pushed_snapshot_path, unpack_snapshot_script
+from tests.lab.system import wait_until
 from tests.support.config import etcd_specs as specs
 from tests.support.restore.sources import make_restored_data
 
@@ -45,41 +46,37 @@ def test_only_versions_that_survive_a_kill_may_be_killed(version: str, killable:
     assert (result.returncode == 0) is killable
 
 
-_ETCDUTL = """#!/bin/sh
-while [ $# -gt 0 ]; do [ "$1" != --data-dir ] || dir=$2; shift; done
-mkdir -p "$dir/member/snap" && echo database >"$dir/member/snap/db" && sleep "$NAP" || exit 1
-[ -s "$dir/member/snap/db" ] || { echo "no such file: $dir/member/snap/db" >&2; exit 1; }
-mkdir -p "$dir/member/wal" && echo log >"$dir/member/wal/0.wal"
-"""
+FILES = (
+    PaddedFile("member/wal/0.wal", b"log", 5),
+    PaddedFile("new-pages", b"new", 3),
+    PaddedFile("meta-pages", b"META", 4),
+)
 
 
-@pytest.mark.parametrize(("first", "second"), [("1", "0"), ("0.5", "1.5")])
+def start_unpacking(host: Host, data: RestoredData) -> subprocess.Popen[bytes]:
+    script = SCRIPT_FUNCTIONS + unpack_snapshot_script(host, data, 10, FILES)
+    return subprocess.Popen(["sh", "-euc", script], stdin=subprocess.PIPE)
+
+
+@pytest.mark.parametrize(("late_input", "late_code"), [(b"lognewMETA", 75), (b"lognewME", 74)], ids=["all", "cut off"])
 def test_a_snapshot_is_unpacked_again_while_the_first_attempt_is_still_running(
-    tmp_path: Path, first: str, second: str
+    tmp_path: Path, late_input: bytes, late_code: int
 ) -> None:
     """The SSH connection was lost, and the step was repeated."""
     host = specs.make_host(paths=specs.make_paths(str(tmp_path)))
     data = make_restored_data(specs.make_cluster(host))
-    new, tool = Path(data.data_dir(host)), Path(host.paths.install_dir) / "etcdutl"
-    tool.parent.mkdir(parents=True)
-    tool.write_text(_ETCDUTL)
-    tool.chmod(0o755)
-    leftover = Path(pushed_snapshot_path(host, data)).with_name("999999999")
-    leftover.mkdir(parents=True)
-    runs, record = [], data.timeline.for_member(host.name)
-    for delay in (first, second):
-        script = ["sh", "-euc", SCRIPT_FUNCTIONS + unpack_snapshot_script(host, data)]
-        runs.append(subprocess.Popen(script, env=os.environ | {"NAP": delay}, stdin=subprocess.PIPE))
-        feed = runs[-1].stdin
-        assert feed
-        feed.write(record.to_bytes())
-        feed.close()
-        time.sleep(0.2)
-    assert [run.wait(30) for run in runs] == [0, 0]
-    assert parse_timeline((new / PREPARED_RECORD_FILE).read_text()) == record
-    assert sorted(path.name for path in new.rglob("*") if path.is_file()) == ["0.wal", "db", PREPARED_RECORD_FILE]
-    assert {path for path in new.parent.iterdir()} == {new, leftover.parent}
-    assert list(leftover.parent.iterdir()) == [leftover]
+    new, snapshot = Path(data.data_dir(host)), Path(pushed_snapshot_path(host, data))
+    snapshot.parent.mkdir(parents=True)
+    snapshot.write_bytes(b"meta,data,checksum")
+    with start_unpacking(host, data) as first:
+        wait_until("it reads its input", lambda: any(snapshot.parent.glob("*/member/wal/0.wal")), 30)
+        with start_unpacking(host, data) as second:
+            second.communicate(b"lognewMETA")
+        first.communicate(late_input)
+    assert (first.returncode, second.returncode) == (late_code, 0)
+    contents = {path.name: path.read_bytes() for path in new.rglob("*") if path.is_file()}
+    assert contents == {"0.wal": b"log\0\0", "db": b"META,data,new"}
+    assert list(new.parent.iterdir()) == [new]
 
 
 def run(script: str, programs: Path) -> subprocess.CompletedProcess[str]:

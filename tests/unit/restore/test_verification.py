@@ -1,7 +1,7 @@
 """The checks around a restore's commit."""
 
 import getpass
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
@@ -13,15 +13,17 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
 from tasks.data.snapshots.database.bolt_file import BoltEditor
 from tasks.data.snapshots.database.contents import append_checksum
+from tasks.data.snapshots.database.excerpt import DatabasePatch, write_excerpt
 from tasks.data.snapshots.verify.temporary_member import TemporaryMemberFailed
-from tasks.errors import CommandFailed, EtcdFlowsError, Refused
+from tasks.errors import CommandFailed, EtcdFlowsError, Refused, SnapshotDamaged
 from tasks.machines.plans.executor import run_phase
 from tasks.machines.plans.model import HostAction, NoLock, Outcome, RunContext, Step, make_plan
 from tasks.machines.plans.phases import HostPhase
-from tasks.machines.ssh.shell import close_all_connections
+from tasks.machines.ssh.shell import Shell, close_all_connections
 from tasks.operations.restore import verification
+from tasks.operations.restore.member_files import MemberFiles
 from tasks.operations.restore.model import RestoredData, SnapshotChoice
-from tasks.operations.restore.unpack import PushSnapshot, UnpackSnapshot, pushed_snapshot_path
+from tasks.operations.restore.unpack import PushSnapshot, create_data_dir, pushed_snapshot_path
 from tasks.operations.restore.verification import CompareRevision
 from tests.support.plans.local_hosts import LocalHosts
 from tests.support.restore.restores import make_restore, make_state
@@ -32,12 +34,10 @@ from tests.support.snapshots.store_builder import NOW
 
 
 @pytest.fixture
-def context(tmp_path: Path, etcd_binaries: Callable[[], Path]) -> Iterator[RunContext]:
-    """A run whose host ``a`` has etcdutl, and two databases: ``db`` at revision 10, and ``damaged``."""
+def context(tmp_path: Path) -> Iterator[RunContext]:
+    """A run whose host ``a`` has two databases: ``db`` at revision 10, and ``damaged``."""
     hosts = LocalHosts(tmp_path)
     paths = hosts.cluster.host("a").paths
-    Path(paths.install_dir).parent.mkdir(parents=True)
-    Path(paths.install_dir).symlink_to(etcd_binaries())
     Path(paths.data_dir).mkdir(parents=True)
     Path(paths.data_dir, "damaged").write_bytes(b"not a database")
     with BoltEditor(create_empty_database(Path(paths.data_dir, "db"))) as editor:
@@ -56,7 +56,9 @@ def context(tmp_path: Path, etcd_binaries: Callable[[], Path]) -> Iterator[RunCo
         ("db", 10, True, None),
         ("db", 9, True, Refused),
         ("db", 9, False, Refused),
-        ("damaged", 10, True, CommandFailed),
+        ("damaged", 10, True, SnapshotDamaged),
+        ("missing", 10, True, CommandFailed),
+        ("missing", 10, False, None),
         ("damaged", 10, False, None),
     ],
 )
@@ -83,14 +85,15 @@ def apply(context: RunContext, action: HostAction) -> None:
     run_phase(HostPhase("copy", "copy", (Step("a", "copy", "copy", action),)), context)
 
 
-@pytest.mark.parametrize("lost_end", [b"", bytes(8)], ids=["truncated", "zeros"])
-def test_a_copy_that_a_power_cut_has_damaged_is_sent_again(context: RunContext, lost_end: bytes) -> None:
+@pytest.mark.parametrize("is_taken", [False, True])
+def test_a_file_that_another_attempt_has_taken_is_sent_again(context: RunContext, *, is_taken: bool) -> None:
     host, (snapshot, data) = context.cluster.host("a"), prepare_snapshot(context, SNAPSHOT)
     apply(context, PushSnapshot(snapshot, data))
     copy = Path(pushed_snapshot_path(host, data))
-    copy.write_bytes(copy.read_bytes()[:-8] + lost_end)
-    apply(context, UnpackSnapshot(snapshot, data))
-    assert Path(data.data_dir(host), "member/snap/db").exists()
+    if is_taken:
+        copy.unlink()
+    create_data_dir(Shell(host), snapshot, data, MemberFiles(DatabasePatch(data.bytes - 32, b"", b""), ()))
+    assert Path(data.data_dir(host), "member/snap/db").read_bytes() == snapshot.read_bytes()[:-32]
     assert not copy.parent.exists()
 
 
@@ -103,7 +106,8 @@ def test_a_named_file_is_restored_as_it_was_verified(context: RunContext, cluste
 
 def run_trial_start(cluster: Cluster, file: Path, **data_changes: Any) -> None:
     restore, plan = make_restore(make_state("stopped", "stopped", "stopped")), make_plan("a-flow", "prod-a", ())
-    restore = replace(restore, file=file, data=replace(restore.data, **data_changes))
+    excerpt = write_excerpt(file, file.parent)
+    restore = replace(restore, file=file, excerpt=excerpt, data=replace(restore.data, **data_changes))
     verification.run_trial_start(restore, RunContext(cluster, NoLock(plan), Outcome(plan)))
 
 
@@ -120,7 +124,7 @@ def test_data_that_etcd_cannot_open_stops_the_restore_before_the_outage(cluster:
 def test_a_trial_start_without_enough_disk_space_is_skipped_with_a_warning(cluster: Cluster, tmp_path: Path) -> None:
     events = list[ProgressEvent]()
     with subscribe_to_progress(events.append):
-        run_trial_start(cluster, tmp_path / "large.db", bytes=1 << 60)
+        run_trial_start(cluster, create_empty_database(tmp_path / "large.db"), bytes=1 << 60)
     (warning,) = (event.text for event in events if event.kind == "warning")
     assert str(warning).startswith("etcd could not be started on the data here")
     assert "free" in warning

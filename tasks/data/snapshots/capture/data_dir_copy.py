@@ -28,8 +28,8 @@ from tasks.data.snapshots.replay.member_log import select_log_files, select_log_
 from tasks.errors import InputError, SnapshotDamaged, SnapshotError
 from tasks.machines.etcd.members import HashKV, MemberStatus, last_error_line
 from tasks.machines.hosts.kinds import get_host_kind
+from tasks.machines.ssh.download import pull_file, read_file_range
 from tasks.machines.ssh.shell import Shell
-from tasks.machines.ssh.transfer import pull_file, read_file_range
 
 #: An etcd that can't use its data exits within this time, unless the database is large.
 _EXIT_SECONDS = 3.0
@@ -183,7 +183,7 @@ def copy_last_log_files(listing: DataDirListing, target: Path, shell: Shell, ind
     etcd may run meanwhile: it only appends to its log, and each record has a checksum.
     """
     paths = select_log_files_since((Path(file.path) for file in listing.files), index)
-    return [_copy_file(listing, str(path), target, shell, verify=False) for path in paths]
+    return [_copy_file(listing, str(path), target, shell) for path in paths]
 
 
 def _copy_database(listing: DataDirListing, path: str, target: Path, shell: Shell | None) -> Path:
@@ -197,14 +197,15 @@ def _copy_database(listing: DataDirListing, path: str, target: Path, shell: Shel
     return _copy_file(listing, path, target, shell)
 
 
-def _copy_file(listing: DataDirListing, path: str, target: Path, shell: Shell | None, *, verify: bool = True) -> Path:
+def _copy_file(listing: DataDirListing, path: str, target: Path, shell: Shell | None) -> Path:
+    """SSH protects the transfer; whether the file has changed meanwhile, its time shows without reading it twice."""
     source, target_path = f"{listing.directory}/{path}", _prepare_target_path(target, path)
     if shell is None:
         shutil.copyfile(source, target_path)
     else:
         size = next(file.bytes for file in listing.files if file.path == path)
         with target_path.open("wb") as output, ProgressMeter(f"copying {path}", host=listing.host) as meter:
-            for piece in pull_file(shell, source, verify=verify, pack=True):
+            for piece in pull_file(shell, source, verify=False, pack=True):
                 output.write(piece)
                 meter.update(output.tell(), size)
     return target_path

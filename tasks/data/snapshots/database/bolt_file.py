@@ -46,7 +46,7 @@ class _LeafItem(NamedTuple):
     offset: int = 0
 
 
-class _Page(NamedTuple):
+class BoltPage(NamedTuple):
     """Where a page starts and ends in the file."""
 
     offset: int
@@ -54,9 +54,9 @@ class _Page(NamedTuple):
     is_leaf: bool
 
 
-def _inline_page(bucket: _LeafItem) -> _Page:
+def _inline_page(bucket: _LeafItem) -> BoltPage:
     """The only page of a small bucket, which is part of the bucket's value."""
-    return _Page(bucket.offset + BUCKET_HEADER.size, bucket.offset + len(bucket.value), is_leaf=True)
+    return BoltPage(bucket.offset + BUCKET_HEADER.size, bucket.offset + len(bucket.value), is_leaf=True)
 
 
 class BoltMeta(NamedTuple):
@@ -175,7 +175,7 @@ class BoltFile:
         """Return the items of the leaf page with this page number."""
         return self._parse_leaf_page(self._locate_page(page))
 
-    def _leaf_pages(self, root: int, start: bytes = b"") -> Iterator[_Page]:
+    def _leaf_pages(self, root: int, start: bytes = b"") -> Iterator[BoltPage]:
         """Yield all leaf pages below a page, in order; skips those that have only keys before ``start``.
 
         No page is in a tree twice, so a walk that covers more bytes than the file has is in a circle.
@@ -199,7 +199,7 @@ class BoltFile:
 
     # The elements of a page must be in it, and must not overlap: then all that is read is no larger than the file.
 
-    def _read_element_table(self, page: _Page) -> bytes:
+    def _read_element_table(self, page: BoltPage) -> bytes:
         """The elements that follow a page's header; those of branches and leaves have the same size."""
         start = page.offset + PAGE_HEADER.size
         if start <= page.end:
@@ -208,7 +208,7 @@ class BoltFile:
                 return self.data[start:end]
         raise self._broken_page_error(page)
 
-    def _parse_branch_page(self, page: _Page) -> list[tuple[bytes, int]]:
+    def _parse_branch_page(self, page: BoltPage) -> list[tuple[bytes, int]]:
         children = list[tuple[bytes, int]]()
         offset = end = page.offset + PAGE_HEADER.size
         for position, key_size, child in BRANCH_ELEMENT.iter_unpack(self._read_element_table(page)):
@@ -222,7 +222,7 @@ class BoltFile:
             raise self._broken_page_error(page)
         return children
 
-    def _leaf_item_offsets(self, page: _Page) -> Iterator[tuple[int, int, int]]:
+    def _leaf_item_offsets(self, page: BoltPage) -> Iterator[tuple[int, int, int]]:
         page_end, item_size = page.end, LEAF_ELEMENT.size
         offset = end = page.offset + PAGE_HEADER.size
         for _, position, key_size, value_size in LEAF_ELEMENT.iter_unpack(self._read_element_table(page)):
@@ -234,23 +234,23 @@ class BoltFile:
             yield key, value, end
             offset += item_size
 
-    def _parse_leaf_page(self, page: _Page) -> list[_LeafItem]:
+    def _parse_leaf_page(self, page: BoltPage) -> list[_LeafItem]:
         elements = LEAF_ELEMENT.iter_unpack(self._read_element_table(page))
         return [
             _LeafItem(flags, self.data[key:value], self.data[value:end], value)
             for (flags, *_), (key, value, end) in zip(elements, self._leaf_item_offsets(page), strict=True)
         ]
 
-    def _locate_page(self, page: int) -> _Page:
+    def _locate_page(self, page: int) -> BoltPage:
         """Find the branch or leaf page with this number."""
         offset = page * self.meta.page_size
         if 2 <= page < self.meta.pages:
             number, flags, _, overflow = PAGE_HEADER.unpack_from(self.data, offset)
             if number == page and flags in (BRANCH_PAGE, LEAF_PAGE) and page + overflow < self.meta.pages:
-                return _Page(offset, offset + (1 + overflow) * self.meta.page_size, flags == LEAF_PAGE)
+                return BoltPage(offset, offset + (1 + overflow) * self.meta.page_size, flags == LEAF_PAGE)
         raise self.damage_error(f"has a broken page ({page})")
 
-    def _broken_page_error(self, page: _Page) -> SnapshotDamaged:
+    def _broken_page_error(self, page: BoltPage) -> SnapshotDamaged:
         return self.damage_error(f"has a broken page ({page.offset // self.meta.page_size})")
 
     def _read_newest_meta(self) -> BoltMeta:
@@ -300,15 +300,17 @@ class BoltEditor:
 
     Args:
         path: The file. What follows its last page is removed, since a snapshot's checksum would no longer match.
+        new_pages: Gets the pages that would be appended, so that the file stays as it is; end with :meth:`finish`.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, new_pages: BinaryIO | None = None) -> None:
         self._original = BoltFile(path)
         self._page_size = self._original.meta.page_size
         self._next_page = self._original.meta.pages
         self._bucket_values = self._original.buckets()
-        self._file: BinaryIO = path.open("r+b")
-        self._file.seek(self._next_page * self._page_size)
+        self._file = new_pages or path.open("r+b")
+        if new_pages is None:
+            self._file.seek(self._next_page * self._page_size)
 
     def __enter__(self) -> BoltEditor:
         return self
@@ -364,19 +366,24 @@ class BoltEditor:
         rest = [item for item in self._original.leaf_items(last) if item.key < end]
         self._set_root(bucket, self._write_up_to_root(level + self._write_leaves(rest) if rest or not level else level))
 
-    def commit(self) -> None:
-        """Make the changes take effect, by writing a new root and both meta pages."""
+    def finish(self) -> bytes:
+        """Write a new root, and return the two meta pages that make the changes take effect."""
         root = self._write_tree(
             [_LeafItem(IS_BUCKET, name, value) for name, value in sorted(self._bucket_values.items())]
         )
-        self._file.truncate(self._next_page * self._page_size)
         newest = self._original.meta.transaction
         if (newest + 2) >> 64:
             raise self._original.damage_error(f"has an impossible transaction ({newest})")
-        for transaction in (newest + 1, newest + 2):  # a transaction writes the meta page of its own parity
-            self._file.seek(transaction % 2 * self._page_size)
-            meta = BoltMeta(self._page_size, root, self._next_page, transaction)
-            self._file.write(encode_meta_page(transaction % 2, meta))
+        metas = (BoltMeta(self._page_size, root, self._next_page, newest + step) for step in (1, 2))
+        by_page = {meta.transaction % 2: meta for meta in metas}  # a transaction writes the page of its own parity
+        return b"".join(encode_meta_page(page, by_page[page]) for page in (0, 1))
+
+    def commit(self) -> None:
+        """Make the changes take effect."""
+        meta_pages = self.finish()
+        self._file.truncate(self._next_page * self._page_size)
+        self._file.seek(0)
+        self._file.write(meta_pages)
         self._file.flush()
 
     def _set_root(self, bucket: bytes, root: int) -> None:

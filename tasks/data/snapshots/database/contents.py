@@ -16,6 +16,7 @@ import re
 import shutil
 import struct
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal, NamedTuple, get_args
@@ -32,6 +33,7 @@ from tasks.machines.hosts.json_records import parse_json_object
 
 CHECKSUM_TRAILER_BYTES = hashlib.sha256().digest_size
 SECTOR_BYTES = 512
+_READ_BYTES = 1 << 20
 
 
 @dataclass(frozen=True)
@@ -145,8 +147,6 @@ class DatabaseEdits:
     revision: int = 0  # the revision of these deletions; greater than the newest
     clear_alarms: bool = False
     disable_auth: bool = False  # whether to turn authentication off; users and roles are kept
-    # Whether to keep only the newest record of each key, see :mod:`tasks.data.snapshots.segments.rebuild`.
-    drop_history: bool = False
     admins: tuple[str, ...] = ()  # users that get the role root and no password: they log in with their certificates
     password_admin: PasswordUser | None = field(default=None, repr=False)  # gets the role root and this password
     buckets: Mapping[bytes, list[BoltItem]] = field(default_factory=dict, repr=False)  # to replace, with sorted items
@@ -309,11 +309,29 @@ def check_local_disk_space(directory: Path, needed_bytes: int) -> None:
         )
 
 
+@contextmanager
+def translate_write_errors(directory: Path) -> Iterator[None]:
+    """Raise a ``SnapshotError`` if the block fails to write a copy of some data in a directory of this machine."""
+    try:
+        yield
+    except OSError as error:
+        raise SnapshotError(
+            f"could not write a copy of the data in {directory}: {error.strerror}",
+            state="the data was only read",
+            remedy="free up disk space there, then run again",
+        ) from error
+
+
 def read_database_auth(path: Path) -> AuthStatus:
     """Read whether a database has authentication enabled, and the revision of its users and roles."""
     with BoltFile(path) as file:
-        auth = dict(file.items(b"auth"))
-        return AuthStatus(auth.get(b"authEnabled") == b"\x01", _decode_uint64(auth.get(b"authRevision")))
+        return read_auth_status(file)
+
+
+def read_auth_status(file: BoltFile) -> AuthStatus:
+    """Like :func:`read_database_auth`, for a file that is open."""
+    auth = dict(file.items(b"auth"))
+    return AuthStatus(auth.get(b"authEnabled") == b"\x01", _decode_uint64(auth.get(b"authRevision")))
 
 
 def disable_auth_and_nospace(path: Path) -> bool:
@@ -333,20 +351,30 @@ def disable_auth_and_nospace(path: Path) -> bool:
     return bool(edits)
 
 
-def append_checksum(path: Path) -> DatabaseDigest:
+def hash_file(path: Path) -> SnapshotHasher:
+    """Return a hasher that has read a file."""
+    hasher = SnapshotHasher()
+    with path.open("rb") as file:
+        while piece := file.read(_READ_BYTES):
+            hasher.feed(piece)
+    return hasher
+
+
+def append_checksum(path: Path, hasher: SnapshotHasher | None = None) -> DatabaseDigest:
     """Append the SHA-256 trailer that ``etcdutl snapshot restore`` verifies, and return the file's digest.
 
-    A file that already has a trailer is unchanged; that trailer is not verified.
+    A file that already has a trailer is unchanged.
+
+    Args:
+        hasher: The result of :func:`hash_file`, if that was called since the last change.
     """
-    size = path.stat().st_size
-    with path.open("r+b") as file:
-        digest = hashlib.file_digest(file, "sha256")
-        if size % SECTOR_BYTES != CHECKSUM_TRAILER_BYTES:
-            checksum = digest.digest()
+    hasher = hasher or hash_file(path)
+    if not (digest := hasher.finish()).has_trailer:
+        checksum = bytes.fromhex(digest.sha256)
+        with path.open("ab") as file:
             file.write(checksum)
-            digest.update(checksum)
-            size += CHECKSUM_TRAILER_BYTES
-    return DatabaseDigest(size, digest.hexdigest(), has_trailer=True, trailer_matches=True)
+        hasher.feed(checksum)
+    return hasher.finish()
 
 
 def _revocation_records(edits: DatabaseEdits) -> Iterator[tuple[bytes, bytes]]:

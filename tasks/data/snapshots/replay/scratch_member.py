@@ -15,7 +15,7 @@ from pathlib import Path
 
 from tasks.base.output.progress import report_if_slow
 from tasks.data.snapshots.database.bolt_file import BoltEditor, BoltFile, create_empty_bolt_file
-from tasks.data.snapshots.database.contents import COMPACTION_META_KEYS
+from tasks.data.snapshots.database.contents import COMPACTION_META_KEYS, translate_write_errors
 from tasks.data.snapshots.database.messages import ConfChange, Entry, HardState, WalMetadata, WalSnapshot
 from tasks.data.snapshots.replay import records
 from tasks.data.snapshots.replay.member_log import MEMBER_CHANGE_ENTRY, read_requests
@@ -24,9 +24,8 @@ from tasks.data.snapshots.verify.temporary_member import (
     MEMBER_DB_PATH,
     local_scratch_directory,
     run_etcd_until,
-    verify_database_pages,
 )
-from tasks.errors import SnapshotDamaged, SnapshotError
+from tasks.errors import SnapshotDamaged
 from tasks.machines.releases.etcd_tools import LocalEtcdBinaries
 from tasks.machines.releases.etcd_versions import parse_version
 
@@ -40,7 +39,7 @@ def replay_log(replay: Replay, database: Path | None, target: Path, tools: Local
     """Write the database that a member would have had after the selected entries.
 
     Args:
-        database: The one that the entries were selected for; None for nothing.
+        database: The one that the entries were selected for, with verified pages; None for nothing.
         target: The new database, in a private directory with space for it and for a copy of the entries. It may be
             ``database``, which is then replaced when the replay has succeeded.
 
@@ -49,27 +48,25 @@ def replay_log(replay: Replay, database: Path | None, target: Path, tools: Local
         TemporaryMemberFailed: etcd can't use the database, or an entry.
         SnapshotError: This machine lacks disk space or memory.
     """
-    if database:
-        verify_database_pages(database, tools)
-    if database == target and not replay.indexes:
+    # A new leader's first entry is empty, and etcd records that it has applied it only with the next write.
+    if database == target and next(read_requests(replay.log, replay.indexes), None) is None:
+        with translate_write_errors(target.parent):
+            _set_raft_state(target, replay.last_index, replay.term, replay.members)
         return
-    try:
-        with local_scratch_directory(target.parent) as scratch, report_if_slow("replaying the write-ahead log"):
-            copy = scratch / "data" / MEMBER_DB_PATH
-            copy.parent.mkdir(parents=True, mode=0o700)
-            if database:
-                shutil.copyfile(database, copy)
-            else:
-                create_empty_bolt_file(copy)
-            if replay.indexes:
-                _apply_entries(replay, scratch / "data", tools)
-            copy.replace(target)
-    except OSError as error:
-        raise SnapshotError(
-            f"could not write a copy of the data in {target.parent}: {error.strerror}",
-            state="the data was only read",
-            remedy="free up disk space there, then run again",
-        ) from error
+    with (
+        translate_write_errors(target.parent),
+        local_scratch_directory(target.parent) as scratch,
+        report_if_slow("replaying the write-ahead log"),
+    ):
+        copy = scratch / "data" / MEMBER_DB_PATH
+        copy.parent.mkdir(parents=True, mode=0o700)
+        if database:
+            shutil.copyfile(database, copy)
+        else:
+            create_empty_bolt_file(copy)
+        if replay.indexes:
+            _apply_entries(replay, scratch / "data", tools)
+        copy.replace(target)
 
 
 def _apply_entries(replay: Replay, data_dir: Path, tools: LocalEtcdBinaries) -> None:

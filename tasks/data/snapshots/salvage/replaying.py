@@ -21,7 +21,11 @@ from tasks.data.snapshots.salvage.pages import DamagedFile
 from tasks.data.snapshots.salvage.reading import Reading, read_database, read_state
 from tasks.data.snapshots.salvage.verdict import Replayed
 from tasks.data.snapshots.salvage.writing import UNCHANGED_STATE, write_database
-from tasks.data.snapshots.verify.temporary_member import TemporaryMemberFailed, local_scratch_directory
+from tasks.data.snapshots.verify.temporary_member import (
+    TemporaryMemberFailed,
+    local_scratch_directory,
+    verify_database_pages,
+)
 from tasks.errors import ReleaseError, SnapshotDamaged, SnapshotError
 from tasks.machines.releases.etcd_tools import LocalEtcdBinaries, ensure_local_etcd_binaries
 from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS, minor_version_of
@@ -155,6 +159,7 @@ def _run_attempt(attempt: _Attempt, tools: LocalEtcdBinaries, scratch: Path) -> 
     base, result = scratch / "intact.db", scratch / "replayed.db"
     if attempt.base:
         write_database(attempt.base, base)
+        verify_database_pages(base, tools)
     replay_log(attempt.replay, base if attempt.base else None, result, tools)
     base.unlink(missing_ok=True)
     return result

@@ -5,21 +5,15 @@ at that revision (``HashKV``; compared in tests with etcd 3.5, 3.6 and 3.7). The
 except for one pass over the keys to find leases.
 """
 
-import shutil
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 from pathlib import Path
 
-from tasks.base.output.progress import report_if_slow
 from tasks.data.snapshots.database.bolt_file import BoltEditor, BoltFile, BoltItem, create_empty_bolt_file
 from tasks.data.snapshots.database.contents import (
     COMPACTION_META_KEYS,
     REVISION_KEY_STRUCT,
-    DatabaseDigest,
-    DatabaseEdits,
-    append_checksum,
-    edit_database,
     find_missing_leases,
     iter_mvcc_records,
     read_compacted_revision,
@@ -27,7 +21,7 @@ from tasks.data.snapshots.database.contents import (
 from tasks.data.snapshots.database.messages import KeyValue, Lease, parse_message
 from tasks.data.snapshots.segments.files import SegmentContents, parse_record_revision
 from tasks.data.snapshots.segments.recovery_target import RebuiltState, RecoveryTarget
-from tasks.errors import Refused, SnapshotError
+from tasks.errors import Refused
 
 #: TTL in seconds for a lease that ended after the target, so that its own TTL is unknown. Short, since its keys, such
 #: as that of a leader, were deleted later.
@@ -139,32 +133,6 @@ def truncate_to_revision(path: Path, revision: int, remedy: str = "use another s
         editor.commit()
     _add_missing_leases(path, {}, 0)
     return RebuiltState(revision, later_changes_by_prefix=later_changes)
-
-
-def write_edited_snapshot(source: Path, target: Path, edits: DatabaseEdits) -> DatabaseDigest:
-    """Write an edited copy of a snapshot with a new checksum, and return its digest.
-
-    Args:
-        target: May be the source, which is then changed in place.
-
-    Raises:
-        SnapshotError: There is not enough disk space.
-    """
-    try:
-        with report_if_slow(f"preparing {target.name} for the restore"):
-            if edits.drop_history:
-                write_compacted_copy(source, target)
-            elif source != target:
-                shutil.copyfile(source, target)
-                target.chmod(0o600)
-            edit_database(target, edits)
-            return append_checksum(target)
-    except OSError as error:
-        raise SnapshotError(
-            f"could not write {target}: {error.strerror}",
-            state="nothing was changed",
-            remedy="free up disk space there, then run again",
-        ) from error
 
 
 def write_compacted_copy(source: Path, target: Path) -> None:

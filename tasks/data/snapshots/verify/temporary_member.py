@@ -21,7 +21,7 @@ import stat
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -33,7 +33,12 @@ from tasks.base.local.file_locks import hold_lock_file, try_lock
 from tasks.base.messages import Message, Options
 from tasks.base.output.progress import PROGRESS_INTERVAL_SECONDS, report_if_slow
 from tasks.base.polling import poll_for
-from tasks.data.snapshots.database.contents import check_local_disk_space, disable_auth_and_nospace
+from tasks.data.snapshots.database.contents import (
+    check_local_disk_space,
+    disable_auth_and_nospace,
+    translate_write_errors,
+)
+from tasks.data.snapshots.database.excerpt import compute_patch, write_excerpt
 from tasks.data.snapshots.format.marks import VerifiedContents
 from tasks.data.snapshots.verify.unprivileged import UnprivilegedLaunch, can_drop_root
 from tasks.errors import HostError, SnapshotDamaged, SnapshotError
@@ -163,31 +168,56 @@ _GUARDED = 'exec 3<&0; "$@" </dev/null 3<&- & e=$!; { cat >/dev/null; kill -9 "$
 
 
 def restore_temporary_data_dir(
-    database: Path, tools: LocalEtcdBinaries, data_dir: Path, *, skip_hash_check: bool = False, bump: int = 0
+    database: Path,
+    tools: LocalEtcdBinaries,
+    data_dir: Path,
+    *,
+    skip_hash_check: bool = False,
+    bump: int = 0,
+    excerpt: Path | None = None,
 ) -> None:
     """Create a data directory for a single member from a snapshot; etcdutl compares the checksum.
 
     The member requires no login, even if the snapshot has users.
 
     Args:
-        data_dir: Must not exist.
+        data_dir: Must not exist; its parent must be private, and may get further files.
         skip_hash_check: Whether to skip etcd's checksum, for a file that is verified otherwise, or has none (a copy of
-            ``member/snap/db``).
+            ``member/snap/db``). etcdutl then gets only an excerpt of it.
         bump: Added to the revision, before which everything is then marked as compacted.
+        excerpt: With ``skip_hash_check``, an excerpt of the snapshot whose edits the member is to get.
 
     Raises:
         SnapshotError: The snapshot is damaged, or there is not enough disk space.
     """
-    flags = ["--skip-hash-check"] if skip_hash_check else []
-    if bump:
-        flags += [f"--bump-revision={bump}", "--mark-compacted"]
+    flags, member_database = (*TEMP_MEMBER_RESTORE_FLAGS, *revision_bump_flags(bump)), data_dir / MEMBER_DB_PATH
+    with translate_write_errors(data_dir.parent):
+        if skip_hash_check:
+            excerpt = excerpt or write_excerpt(database, data_dir.parent)
+            restore_with_etcdutl(excerpt, tools, data_dir, (*flags, "--skip-hash-check"))
+            patch = compute_patch(database, member_database)
+            member_database.unlink()  # ext4 writes a file back at once if it was truncated
+            with report_if_slow(f"copying {database.name}", soon=PROGRESS_INTERVAL_SECONDS / 2):
+                shutil.copyfile(database, member_database)
+            patch.apply(member_database)
+        else:
+            restore_with_etcdutl(database, tools, data_dir, flags)
+        disable_auth_and_nospace(member_database)
+
+
+def revision_bump_flags(bump: int) -> tuple[str, ...]:
+    """Options of ``etcdutl snapshot restore`` that raise the revision by this amount; none for 0."""
+    return (f"--bump-revision={bump}", "--mark-compacted") if bump else ()
+
+
+def restore_with_etcdutl(database: Path, tools: LocalEtcdBinaries, data_dir: Path, flags: Sequence[str]) -> None:
+    """Run ``etcdutl snapshot restore`` with these options; see :func:`restore_temporary_data_dir`."""
     data_dir.mkdir(mode=0o700, parents=True)
-    process = _run_etcdutl(tools, "restore", database, *TEMP_MEMBER_RESTORE_FLAGS, *flags, data_dir=data_dir)
+    process = _run_etcdutl(tools, "restore", database, *flags, data_dir=data_dir)
     if process.returncode != 0:
         raise etcdutl_restore_error(
             f"{database.name} with version {tools.version}", process.returncode, process.stderr or process.stdout
         )
-    disable_auth_and_nospace(data_dir / MEMBER_DB_PATH)
 
 
 #: Start of etcdutl's messages about a damaged file, or of Go's if a page refers to an invalid address...
@@ -322,7 +352,13 @@ def _start_etcd(data_dir: Path, tools: LocalEtcdBinaries, db_bytes: int) -> Iter
 
 @contextlib.contextmanager
 def serve_snapshot_temporarily(
-    database: Path, tools: LocalEtcdBinaries, scratch: Path, *, skip_hash_check: bool = False, bump: int = 0
+    database: Path,
+    tools: LocalEtcdBinaries,
+    scratch: Path,
+    *,
+    skip_hash_check: bool = False,
+    bump: int = 0,
+    excerpt: Path | None = None,
 ) -> Iterator[EtcdClient]:
     """A client of a member that serves a snapshot's data: :func:`restore_temporary_data_dir` and
     :func:`run_temporary_member` together.
@@ -334,7 +370,7 @@ def serve_snapshot_temporarily(
         scratch: An existing private directory; the caller removes the files that are created there.
     """
     data_dir = scratch / "member"
-    restore_temporary_data_dir(database, tools, data_dir, skip_hash_check=skip_hash_check, bump=bump)
+    restore_temporary_data_dir(database, tools, data_dir, skip_hash_check=skip_hash_check, bump=bump, excerpt=excerpt)
     with run_temporary_member(data_dir, tools) as client:
         yield client
 

@@ -1,0 +1,71 @@
+"""The files of a restored member, except for the bulk of its database: etcdutl writes them on the worker."""
+
+from pathlib import Path
+from typing import NamedTuple
+
+from tasks.base.config.cluster import Host
+from tasks.data.snapshots.database.contents import translate_write_errors
+from tasks.data.snapshots.database.excerpt import DatabasePatch, compute_patch
+from tasks.data.snapshots.verify.temporary_member import (
+    MEMBER_DB_PATH,
+    local_scratch_directory,
+    restore_with_etcdutl,
+    revision_bump_flags,
+)
+from tasks.machines.hosts.data_dir_files import PREPARED_RECORD_FILE
+from tasks.machines.install.download import fetch_worker_tools
+from tasks.operations.restore.model import Restore
+from tasks.operations.restore.raft_index import choose_first_index, raise_raft_index
+
+#: etcdutl writes only the members to the log. The rest of the file is zeros.
+_LOG_BYTES_TO_READ = 1 << 20
+
+
+class PaddedFile(NamedTuple):
+    """A file of ``size`` bytes that has zeros after ``content``; ``path`` is relative to the data directory."""
+
+    path: str
+    content: bytes
+    size: int
+
+
+class MemberFiles(NamedTuple):
+    """What makes a member's data directory of the file that all hosts get."""
+
+    patch: DatabasePatch
+    files: tuple[PaddedFile, ...]
+
+
+def build_member_files(restore: Restore, host: Host) -> MemberFiles:
+    """Let the cluster's version of etcdutl restore the excerpt for one member, and collect what it has written.
+
+    Raises:
+        SnapshotError: etcdutl has failed, or this machine lacks disk space.
+    """
+    timeline = restore.data.timeline
+    flags = (
+        f"--name={host.name}",
+        f"--initial-cluster={timeline.initial_cluster}",
+        f"--initial-cluster-token={timeline.token}",
+        f"--initial-advertise-peer-urls={host.peer_url}",
+        "--skip-hash-check",
+        *revision_bump_flags(restore.data.revision_bump),
+    )
+    with local_scratch_directory(restore.excerpt.parent) as scratch, translate_write_errors(scratch):
+        data_dir = scratch / "data"
+        restore_with_etcdutl(restore.excerpt, fetch_worker_tools(restore.cluster), data_dir, flags)
+        if first_index := choose_first_index(restore):
+            raise_raft_index(data_dir, first_index)
+        paths = sorted([*data_dir.glob("member/wal/*.wal"), *data_dir.glob("member/snap/*.snap")])
+        record = timeline.for_member(host.name).to_bytes()
+        files = (
+            *(_read_start(data_dir, path) for path in paths),
+            PaddedFile(PREPARED_RECORD_FILE, record, len(record)),
+        )
+        return MemberFiles(compute_patch(restore.file, data_dir / MEMBER_DB_PATH), files)
+
+
+def _read_start(data_dir: Path, path: Path) -> PaddedFile:
+    with path.open("rb") as file:
+        content = file.read(_LOG_BYTES_TO_READ if path.suffix == ".wal" else -1)
+    return PaddedFile(str(path.relative_to(data_dir)), content.rstrip(b"\0"), path.stat().st_size)
