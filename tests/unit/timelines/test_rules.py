@@ -3,6 +3,7 @@
 import inspect
 import textwrap
 from collections.abc import Callable
+from contextlib import nullcontext
 from typing import Any, NamedTuple
 
 import pytest
@@ -151,3 +152,20 @@ def test_the_model_finds_a_violation_without_each_rule(rule: TimelineRule, monke
         monkeypatch.setattr(module, function.__name__, namespace[function.__name__])
     with pytest.raises(model.InvariantViolation):
         model.explore(model.initial_state(rule.hosts, rule.budget), frozenset(rule.faults.split(",")), 600)
+
+
+@pytest.mark.parametrize("starts_alone", [False, True], ids=["all hosts are members", "the survivor starts alone"])
+def test_a_survivor_that_starts_alone_serves_next_to_hosts_that_are_reset(*, starts_alone: bool) -> None:
+    """Why a restore waits for a majority. No hold or record helps: the reset takes those from the other hosts, too."""
+    survivor, *_ = model.initial_state(3, (0,) * 5).hosts
+    emptied = survivor._replace(etcd=0, data=())
+    state = model.start_restore(model.State((survivor, emptied, emptied), (0,) * 5), (1, 1), named=False)
+    if starts_alone:
+        state = state._replace(hosts=tuple(host if host.etcd else host._replace(votes=(1,)) for host in state.hosts))
+    while state.run:
+        _, state = model.apply_next_step(state)
+    assert rules.has_timeline_quorum(state, 2)
+
+    hosts = (host if 1 in dict(host.data) else model.FAULTS["reset"](host, ()) for host in state.hosts)
+    with pytest.raises(model.InvariantViolation, match="two timelines serve") if starts_alone else nullcontext():
+        model.settle(state._replace(hosts=tuple(hosts), forked=True))
