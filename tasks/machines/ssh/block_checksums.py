@@ -2,10 +2,10 @@
 
 import hashlib
 import threading
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterator, Sequence
 from functools import lru_cache
+from itertools import groupby
 from pathlib import Path
-from typing import NamedTuple
 
 #: The host starts processes for each block, and a block is sent as a whole if one byte differs.
 _BLOCK_COUNT = 32
@@ -13,14 +13,6 @@ _MIN_BLOCK_BYTES = 256 << 10
 _READ_BYTES = 1 << 20
 
 _hashing_lock = threading.Lock()
-
-
-class Block(NamedTuple):
-    """A part of a file, in bytes, and its SHA-256 in hex."""
-
-    offset: int
-    size: int
-    sha256: str
 
 
 def choose_block_bytes(size: int) -> int:
@@ -51,20 +43,10 @@ def _hash_blocks(path: Path, _sha256: str) -> tuple[str, ...]:
     return tuple(checksums)
 
 
-def find_differing_blocks(size: int, checksums: Sequence[str], host_checksums: Sequence[str]) -> list[Block]:
-    """Return the blocks that the host lacks, or has with other content. Pure."""
+def find_differing_ranges(size: int, checksums: Sequence[str], host_checksums: Sequence[str]) -> Iterator[range]:
+    """Yield the offsets of each run of blocks that the host lacks, or has with other content. Pure."""
     block_bytes, equal_blocks = choose_block_bytes(size), set(enumerate(checksums)) & set(enumerate(host_checksums))
-    return [
-        Block(number * block_bytes, min(block_bytes, size - number * block_bytes), checksum)
-        for number, checksum in enumerate(checksums)
-        if (number, checksum) not in equal_blocks
-    ]
-
-
-def join_adjacent_blocks(blocks: Iterable[Block]) -> list[range]:
-    """Return the offsets of each run of blocks. Pure."""
-    runs = list[range]()
-    for block in blocks:
-        start = runs.pop().start if runs and runs[-1].stop == block.offset else block.offset
-        runs.append(range(start, block.offset + block.size))
-    return runs
+    for is_equal, blocks in groupby(enumerate(checksums), key=equal_blocks.__contains__):
+        if not is_equal:
+            numbers = [number for number, _ in blocks]
+            yield range(numbers[0] * block_bytes, min(size, (numbers[-1] + 1) * block_bytes))

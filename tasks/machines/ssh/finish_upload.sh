@@ -1,32 +1,29 @@
 # shellcheck shell=sh
-# Verifies and syncs the temporary file $p of $size bytes, and renames it to $f; needs the functions sum and sum_of.
-# Arguments: offset, size and SHA-256 of each block that is not verified yet.
-# If one differs, prints "damaged", and removes the file.
-: "${p?}" "${f?}" "${size?}"
+# Verifies and syncs the temporary file $p, and renames it to $f; needs the function sum_of.
+# Unless it has $size bytes and the SHA-256 $sum, prints "damaged", and removes it.
+: "${d?}" "${p?}" "${f?}" "${size?}" "${sum?}"
 
 discard() { rm -f -- "$p"; echo damaged; exit 0; }
 
-[ -f "$p" ] || if [ -f "$f" ]; then p=$f; elif [ "$size" -eq 0 ]; then : >"$p"; fi
+[ -f "$p" ] || if [ -f "$f" ]; then p=$f; elif [ "$size" -eq 0 ]; then : >"$p"; else discard; fi
 # An attempt whose connection broke may still have the file open, and write its last bytes minutes later. By then, the
-# file may be etcd's database. So that attempt is left with the file, and a copy is used.
+# file may be etcd's database. So that attempt is left with the file, and a copy is used; without ample space for one,
+# this waits until the attempt has timed out.
 exec 4<"$p"
 if ! flock -xn 4 2>/dev/null; then
-  cp -- "$p" "$p.$$"
-  mv -f -T -- "$p.$$" "$p"
-  exec 4<"$p"
-  flock -xn 4 2>/dev/null || :
+  if [ "$(df --output=avail -B1 -- "$d" | tail -n 1)" -gt $((2 * size)) ]; then
+    trap 'rm -f -- "$p.$$"' EXIT
+    cp -- "$p" "$p.$$"
+    mv -f -T -- "$p.$$" "$p"
+    exec 4<"$p"
+    flock -xn 4 2>/dev/null || :
+  else
+    flock -x 4
+    [ -f "$p" ] || p=$f  # the other attempt has finished it
+  fi
 fi
-[ "$(stat -c %s -- "$p")" -eq "$size" ] || discard
 
 sync_trees "$p" & syncing=$!
-while [ $# -gt 0 ]; do
-  if [ "$2" -eq "$size" ]; then
-    actual=$(sum_of "$p")
-  else
-    actual=$(dd if="$p" bs=1M skip="$1" count="$2" iflag=skip_bytes,count_bytes status=none | sum)
-  fi
-  [ "${actual%% *}" = "$3" ] || discard
-  shift 3
-done
+if [ "$(stat -c %s -- "$p")" != "$size" ] || [ "$(sum_of "$p")" != "$sum" ]; then discard; fi
 wait "$syncing"
 [ "$p" = "$f" ] || mv -f -T -- "$p" "$f"

@@ -1,12 +1,11 @@
 """Large files to a host; see :mod:`.transfer`.
 
-Data is written at its offset in the file, so a command that is still running after its connection broke does no harm
-to the next attempt: it writes the same bytes to the same place.
+Data is written at its offset in the file, so a command that is still running after its connection broke writes the same
+bytes to the same place as the next attempt. Whatever else happens to the file, its SHA-256 shows at the end.
 """
 
 import os
-import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
@@ -17,13 +16,7 @@ from typing import NamedTuple
 from tasks.base.output.progress import ProgressMeter
 from tasks.base.untrusted_input import translate_parse_errors
 from tasks.errors import CommandTimeout, InputError, TransientHostError
-from tasks.machines.ssh.block_checksums import (
-    Block,
-    choose_block_bytes,
-    compute_block_checksums,
-    find_differing_blocks,
-    join_adjacent_blocks,
-)
+from tasks.machines.ssh.block_checksums import choose_block_bytes, compute_block_checksums, find_differing_ranges
 from tasks.machines.ssh.compression import (
     DECOMPRESS_COMMANDS,
     TRANSFER_CODECS,
@@ -96,8 +89,11 @@ def push_file(
     with _open_local_file(local) as file, ProgressMeter(f"copying {local.name}", host=shell.host.name) as meter:
         upload = _Upload(shell, file, _Destination(remote, local.stat().st_size, sha256), pack, meter)
         for is_last_attempt in (False, True):
-            unverified = upload.send_differences(similar) if similar and not is_last_attempt else upload.send()
-            if upload.finish(unverified, is_last_attempt=is_last_attempt):
+            if similar and not is_last_attempt:
+                upload.send_differences(similar)
+            else:
+                upload.send()
+            if upload.finish(is_last_attempt=is_last_attempt):
                 break
 
 
@@ -136,15 +132,15 @@ _COPY_INPUT_SCRIPT = rf"""
 [ -d "$d" ] || (umask 022; mkdir -p -- "$d")
 rm -f -- "$p" "$f"
 {_OPEN_TEMPORARY_FILE_SCRIPT}
-if [ -f "$own_file" ]; then  # where the file system can, cat shares the blocks instead of copying them
+if [ ! -f "$own_file" ]; then
+  dd bs=1M count="$size" iflag=count_bytes,fullblock status=none >&4
+elif is_root; then
+  read_file "$own_file" count="$size" >&4 2>/dev/null || :
+else  # where the file system can, cat shares the blocks instead of copying them
   cat -- "$own_file" >&4 2>/dev/null || :
   truncate -s "<$size" /proc/self/fd/4
-else
-  dd bs=1M count="$size" iflag=count_bytes,fullblock status=none >&4
 fi
-sync_trees "$p" & syncing=$!
 SHELL=/bin/sh split -b "$block" --filter="$print_checksum" -- "$p" || :
-wait "$syncing"
 """
 
 # The size says nothing if the file started as similar data, so a failure to decompress is reported on descriptor 3.
@@ -171,8 +167,8 @@ class _Upload:
         self.codec: TransferCodec | None = None
         self.retry_policy = TransferRetryPolicy()
 
-    def send(self) -> list[Block]:
-        """Send data until the host has the complete file; returns that as one block, which is still to be verified."""
+    def send(self) -> None:
+        """Send data until the host has the complete file."""
         previous_offset = 0
         while (offset := self._read_resume_offset()) < self.destination.bytes:
             if offset > previous_offset:
@@ -184,11 +180,10 @@ class _Upload:
             except TransientHostError as error:
                 self.retry_policy.wait_or_raise(error)
             else:
-                break
-        return [Block(0, self.destination.bytes, self.destination.sha256)]
+                return
 
-    def send_differences(self, similar: SimilarData) -> list[Block]:
-        """Let the host copy similar data, then send the blocks that differ; returns these, to be verified."""
+    def send_differences(self, similar: SimilarData) -> None:
+        """Let the host copy similar data, then send the blocks that differ from it."""
         destination = self.destination
         with ThreadPoolExecutor(1, thread_name_prefix="hash") as pool:
             checksums = pool.submit(compute_block_checksums, Path(self.file.name), destination.sha256)
@@ -196,11 +191,9 @@ class _Upload:
                 host_checksums = self._copy_on_host(similar)
             except CommandTimeout:  # its source hangs; without similar data, all blocks differ
                 host_checksums = self._copy_on_host(SimilarData(similar.owner_of))
-        blocks = find_differing_blocks(destination.bytes, checksums.result(), host_checksums)
-        for offsets in join_adjacent_blocks(blocks):
+        for offsets in find_differing_ranges(destination.bytes, checksums.result(), host_checksums):
             for offset in offsets[::PUSH_RANGE_BYTES]:
                 self.retry_policy.run(partial(self._send_range, offset, offsets.stop))
-        return blocks
 
     def _copy_on_host(self, similar: SimilarData) -> list[str]:
         """Write the data to the temporary file, and choose the codec; returns the checksums of its blocks."""
@@ -252,9 +245,9 @@ class _Upload:
                 yield os.pread(self.file.fileno(), len(chunk), chunk.start)
             self.meter.update(chunk.stop, self.destination.bytes)
 
-    def finish(self, unverified: Sequence[Block], *, is_last_attempt: bool) -> bool:
-        """Verify these blocks, and rename the file into place; false if it is damaged and may be sent once more."""
-        output = self.retry_policy.run(partial(self._finish_once, unverified))
+    def finish(self, *, is_last_attempt: bool) -> bool:
+        """Verify the file and rename it into place; false if it is damaged and may be sent once more."""
+        output = self.retry_policy.run(self._finish_once)
         if output.text != "damaged":
             return True
         if is_last_attempt:
@@ -263,9 +256,8 @@ class _Upload:
             )
         return False
 
-    def _finish_once(self, unverified: Sequence[Block]) -> ScriptOutput:
-        arguments = f"set -- {shlex.join(str(word) for block in unverified for word in block)}\n"
-        script = self.destination.shell_variables + arguments + CHECKSUM_FUNCTIONS + _FINISH_UPLOAD_SCRIPT
+    def _finish_once(self) -> ScriptOutput:
+        script = self.destination.shell_variables + CHECKSUM_FUNCTIONS + _FINISH_UPLOAD_SCRIPT
         what = f"checking {self.destination.remote}"
         return self.shell.run(script, timeout=timeout_for_bytes(self.destination.bytes), what=what)
 

@@ -1,9 +1,12 @@
 """The files of a restored member, except for the bulk of its database: etcdutl writes them on the worker."""
 
+import socket
 from pathlib import Path
 from typing import NamedTuple
+from urllib.parse import urlsplit
 
-from tasks.base.config.cluster import Host
+from tasks.base.config.cluster import Cluster, Host
+from tasks.base.untrusted_input import translate_parse_errors
 from tasks.data.snapshots.database.contents import translate_write_errors
 from tasks.data.snapshots.database.excerpt import DatabasePatch, compute_patch
 from tasks.data.snapshots.verify.temporary_member import (
@@ -14,11 +17,14 @@ from tasks.data.snapshots.verify.temporary_member import (
 )
 from tasks.machines.hosts.data_dir_files import PREPARED_RECORD_FILE
 from tasks.machines.install.download import fetch_worker_tools
+from tasks.machines.releases.etcd_tools import LocalEtcdBinaries
+from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS, parse_version
 from tasks.operations.restore.model import Restore
 from tasks.operations.restore.raft_index import choose_first_index, raise_raft_index
 
 #: etcdutl writes only the members to the log. The rest of the file is zeros.
 _LOG_BYTES_TO_READ = 1 << 20
+_FIRST_VERSION_WITHOUT_LOOKUP = (3, 5, 6)  # source: netutil.urlsEqual
 
 
 class PaddedFile(NamedTuple):
@@ -53,9 +59,10 @@ def build_member_files(restore: Restore, host: Host) -> MemberFiles:
     )
     with local_scratch_directory(restore.excerpt.parent) as scratch, translate_write_errors(scratch):
         data_dir = scratch / "data"
-        restore_with_etcdutl(restore.excerpt, fetch_worker_tools(restore.cluster), data_dir, flags)
+        restore_with_etcdutl(restore.excerpt, _fetch_etcdutl(restore.cluster, host), data_dir, flags)
         if first_index := choose_first_index(restore):
-            raise_raft_index(data_dir, first_index)
+            with translate_parse_errors(host.name, "the log that etcdutl has written"):
+                raise_raft_index(data_dir, first_index)
         paths = sorted([*data_dir.glob("member/wal/*.wal"), *data_dir.glob("member/snap/*.snap")])
         record = timeline.for_member(host.name).to_bytes()
         files = (
@@ -63,6 +70,16 @@ def build_member_files(restore: Restore, host: Host) -> MemberFiles:
             PaddedFile(PREPARED_RECORD_FILE, record, len(record)),
         )
         return MemberFiles(compute_patch(restore.file, data_dir / MEMBER_DB_PATH), files)
+
+
+def _fetch_etcdutl(cluster: Cluster, host: Host) -> LocalEtcdBinaries:
+    """The cluster's version, unless that insists on resolving the peer's name, and only the hosts can do that."""
+    if parse_version(cluster.release.version) < _FIRST_VERSION_WITHOUT_LOOKUP:
+        try:
+            socket.getaddrinfo(urlsplit(host.peer_url).hostname, None)
+        except OSError:
+            cluster = cluster.with_version(NEWEST_ETCD_VERSIONS["3.5"])
+    return fetch_worker_tools(cluster)
 
 
 def _read_start(data_dir: Path, path: Path) -> PaddedFile:

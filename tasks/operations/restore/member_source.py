@@ -1,15 +1,18 @@
 """Fetching the data of a running member for a restore."""
 
+import shutil
+import tempfile
 from dataclasses import replace
 from pathlib import Path
 
 from tasks.base.messages import Message
 from tasks.base.output.progress import emit
-from tasks.data.cluster.data_dir_reader import DataDirReader
+from tasks.data.cluster.data_dir_reader import DataDirCopy, DataDirReader
 from tasks.data.cluster.state import ClusterState
 from tasks.data.snapshots.capture.member import build_source_facts, manifest_members_from_config
 from tasks.data.snapshots.capture.tasks import SavedSnapshot, save_snapshot
-from tasks.errors import EtcdFlowsError
+from tasks.data.snapshots.database.contents import DatabaseDigest
+from tasks.errors import EtcdFlowsError, SnapshotError
 from tasks.machines.etcd.members import MemberStatus
 from tasks.operations.restore.fetch_source import describe_source_file, read_source_file
 from tasks.operations.restore.source import RestoreSource
@@ -57,19 +60,26 @@ def _copy_idle_files(
     cluster, data_dir = state.cluster, state.facts[member.name].data_dir
     if member.has_leader or not (data_dir.is_open and data_dir.has_wal):
         return None
+    scratch = Path(tempfile.mkdtemp(prefix=f"files-{member.name}-", dir=reader.scratch))
     try:
-        copy = reader.copy_and_inspect(cluster.host(member.name), data_dir.path)
+        copy = replace(reader, scratch=scratch).copy_and_inspect(cluster.host(member.name), data_dir.path)
+        digest = _require_same_data(copy, member)
     except EtcdFlowsError as error:
         emit("info", Message("requesting a snapshot, since its files can't be used: ", error.message), host=member.name)
-        return None
-    is_same_data = (copy.status.cluster_id, copy.status.revision) == (member.cluster_id, member.revision)
-    if copy.digest is None or not is_same_data or copy.status.raft_index < member.raft_applied:
-        emit("info", "requesting a snapshot, since its files lack some of its data", host=member.name)
+        shutil.rmtree(scratch, ignore_errors=True)  # the snapshot needs the space
         return None
     reader.earlier_copies.append(copy)  # it has the end of the log, too
     members = manifest_members_from_config(cluster, member)
     notes = ["the member list is that of the cluster file, since there was no quorum"]
     facts = build_source_facts("host", member, member, copy.hashkv, members, notes)
-    source = describe_source_file(copy.database, copy.digest, copy.contents, copy.contents.last_record)
-    saved = SavedSnapshot(copy.database, facts, copy.read_at, copy.digest)
+    source = describe_source_file(copy.database, digest, copy.contents, copy.contents.last_record)
+    saved = SavedSnapshot(copy.database, facts, copy.read_at, digest)
     return replace(source, started_with=copy.binaries.version), saved
+
+
+def _require_same_data(copy: DataDirCopy, member: MemberStatus) -> DatabaseDigest:
+    """Return the digest of a copy; raises ``SnapshotError`` unless it has its whole log, and all that was applied."""
+    has_revision = (copy.status.cluster_id, copy.status.revision) == (member.cluster_id, member.revision)
+    if copy.digest is None or not has_revision or copy.status.raft_index < member.raft_applied:
+        raise SnapshotError("they may lack some of its data", remedy="request a snapshot from the member")
+    return copy.digest

@@ -50,7 +50,9 @@ class PushSnapshot:
         what, owner_shell = f"preparing {host.paths.data_dir}", shell.as_owner_of(host.paths.data_dir)
         shell.run(base_data_dir_script(host, user), what=what)
         values = shell_assignments(base=host.paths.data_dir, needed=str(self.data.required_disk_bytes), file=file)
-        owner_shell.run(values + _CHECK_FREE_SPACE_SCRIPT, what=what)
+        values += shell_assignments(new=self.data.data_dir(host))
+        if owner_shell.run(values + _CHECK_FREE_SPACE_SCRIPT, timeout=_SYNC_SECONDS, what=what).text == "unpacked":
+            return
         similar = None
         if self.nearby and self.nearby.saves_time(host, self.data.bytes):
             similar = self.nearby.locate(host)
@@ -68,13 +70,16 @@ def pushed_snapshot_path(host: Host, data: RestoredData) -> str:
     return f"{host.paths.data_dir}/.{data.timeline_number}.part/snapshot.db"
 
 
-# What earlier restores left when they were interrupted is removed first: it is never used again.
+# Prints "unpacked" if an earlier attempt has done that, perhaps after its connection broke. What earlier restores left
+# when they were interrupted is removed first: it is never used again.
 _CHECK_FREE_SPACE_SCRIPT = """
+[ ! -d "${file%/*}" ] || flock "${file%/*}" true 2>/dev/null || :
+[ ! -d "$new" ] || { echo unpacked; exit 0; }
 for old in "$base"/.[0-9]*.part; do
   [ "$old" = "${file%/*}" ] || rm -rf -- "$old"
 done
 free=$(df --output=avail -B1 -- "$base" | tail -n 1)
-there=$(du -scB1 -- "$file" 2>/dev/null | tail -n 1)
+there=$(du -scB1 -- "${file%/*}" 2>/dev/null | tail -n 1)
 lacks=$(( needed - free - ${there%%[!0-9]*} ))
 [ "$lacks" -le 0 ] || { echo "the filesystem of $base needs $lacks more bytes of free space" >&2; exit 1; }
 """

@@ -4,7 +4,7 @@
 # to which it has zeros. Two of them are the patch: "new-pages" replaces the snapshot from $offset on, and "meta-pages"
 # its start. Exit code 75: the snapshot is missing.
 # The new data directory gets its name only when it is complete and synced to disk. After a lost connection, an earlier
-# attempt may still be running: each attempt uses its own directory, and only one can move the snapshot there.
+# attempt may still be running: each attempt uses its own directory, and waits for one that has taken the snapshot.
 : "${base?}" "${new?}" "${file?}" "${offset?}"
 
 part=${file%/*}/$$
@@ -22,6 +22,10 @@ if [ ! -d "$new" ]; then
     truncate -s "$3" -- "$part/$1"
     shift 3
   done
+  exec 5<"${file%/*}"
+  flock 5 2>/dev/null || :
+fi
+if [ ! -d "$new" ]; then
   [ -f "$file" ] || exit 75
   mv -T -- "$file" "$database"
   truncate -s "$offset" -- "$database"

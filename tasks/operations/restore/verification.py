@@ -53,8 +53,10 @@ def run_trial_start(restore: Restore, context: RunContext) -> None:
     """
     cluster, data = context.cluster, restore.data
     has_started = data.source.started_with == cluster.release.version and not data.compacted
+    # Meanwhile, etcdutl writes the log of each member here, which must not fail for lack of space.
+    needed = (0 if has_started else data.bytes) + MEMBER_DISK_OVERHEAD_BYTES * (1 + len(cluster.hosts))
     try:
-        with restore_scratch_dir(cluster, (0 if has_started else data.bytes) + MEMBER_DISK_OVERHEAD_BYTES) as scratch:
+        with restore_scratch_dir(cluster, needed) as scratch:
             database, binaries = restore.excerpt if has_started else restore.file, fetch_worker_tools(cluster)
             # If the file has a checksum, it was compared or written here.
             with serve_snapshot_temporarily(database, binaries, scratch, skip_hash_check=True, excerpt=restore.excerpt):

@@ -44,6 +44,7 @@ def save_stages(member: Member, version: str, directory: Path) -> list[Path]:
             raw_client(client).put(b"/leased/%d" % number, b"x", lease=raw_client(client).lease(600 + number))
         snapshots.append(save_snapshot(client, directory / "leases.db"))
         client.put(b"/large", bytes(1 << 20))
+        client.put(b"/after the large one", b"x")
         return [*snapshots, save_snapshot(client, directory / "large.db")]
 
 

@@ -58,7 +58,7 @@ def start_unpacking(host: Host, data: RestoredData) -> subprocess.Popen[bytes]:
     return subprocess.Popen(["sh", "-euc", script], stdin=subprocess.PIPE)
 
 
-@pytest.mark.parametrize(("late_input", "late_code"), [(b"lognewMETA", 75), (b"lognewME", 74)], ids=["all", "cut off"])
+@pytest.mark.parametrize(("late_input", "late_code"), [(b"lognewMETA", 0), (b"lognewME", 74)], ids=["all", "cut off"])
 def test_a_snapshot_is_unpacked_again_while_the_first_attempt_is_still_running(
     tmp_path: Path, late_input: bytes, late_code: int
 ) -> None:
@@ -150,7 +150,7 @@ def test_space_that_an_interrupted_restore_has_taken_counts_as_free(tmp_path: Pa
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(bytes(1 << 20))
     for needed, is_enough in ((2_000_000, True), (2_500_000, False)):
-        values = shell_assignments(needed=str(needed), file=str(pushed_snapshot))
+        values = shell_assignments(needed=str(needed), file=str(pushed_snapshot), new=data.data_dir(host))
         assert (
             run(base_data_dir_script(host, "") + values + _CHECK_FREE_SPACE_SCRIPT, tmp_path).returncode == 0
         ) is is_enough

@@ -153,8 +153,12 @@ class BoltFile:
         if bucket_item is None:
             return b""
         root, _ = BUCKET_HEADER.unpack_from(bucket_item.value)
-        items = self.leaf_items(self.right_edge(root)[1]) if root else self._parse_leaf_page(_inline_page(bucket_item))
-        return items[-1].key if items else b""
+        page = self._locate_page(self.right_edge(root)[1]) if root else _inline_page(bucket_item)
+        offsets = list(self._leaf_item_offsets(page))
+        return self._read_key(*offsets[-1][:2]) if offsets else b""
+
+    def _read_key(self, start: int, end: int) -> bytes:
+        return self.data[start:end]
 
     def right_edge(self, page: int) -> tuple[list[list[tuple[bytes, int]]], int]:
         """Return the children of each branch page on the way from a page to its last leaf, and that leaf's number."""
