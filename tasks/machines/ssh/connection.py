@@ -157,6 +157,15 @@ class VerifyingHostKeyPolicy(paramiko.MissingHostKeyPolicy):  # type: ignore[mis
         host_keys.verify_host_key(self._trust, presented_key)
 
 
+class _SharedTransport(paramiko.Transport):  # type: ignore[misc]
+    """A transport on which several threads open channels at the same time."""
+
+    def get_exception(self) -> Any:
+        """Keep a refusal: paramiko has one place for it, and a second thread that was refused would find no reason."""
+        error = self.saved_exception
+        return error if isinstance(error, paramiko.ChannelException) and self.active else super().get_exception()
+
+
 class VerifiedConnection(fabric.Connection):  # type: ignore[misc]
     """A Fabric connection that verifies the host's key, has a timeout for every wait and raises clear errors."""
 
@@ -200,7 +209,7 @@ class VerifiedConnection(fabric.Connection):  # type: ignore[misc]
             self.connect_kwargs = self._credentials()
             super().open()
             self.transport.set_keepalive(SSH_KEEPALIVE_SECONDS)
-            _set_tcp_options(self.transport.sock)
+            _acknowledge_now(self.transport.sock)
         except Exception as error:
             with contextlib.suppress(Exception):
                 self.client.close()  # paramiko leaves its thread and socket open
@@ -212,7 +221,8 @@ class VerifiedConnection(fabric.Connection):  # type: ignore[misc]
         trusted_keys = host_keys.load_known_host_keys(self.login.trust).trusted
 
         def create_transport(sock: Any, **options: Any) -> paramiko.Transport:
-            new_transport = paramiko.Transport(sock, **options)
+            _set_tcp_options(sock)
+            new_transport = _SharedTransport(sock, **options)
             security = new_transport.get_security_options()
             security.key_types = host_keys.order_host_key_algorithms(security.key_types, trusted_keys)
             # AES-GCM first if both support it: half the CPU time of AES-CTR with its separate checksum. Stable sort.
@@ -265,6 +275,11 @@ class VerifiedConnection(fabric.Connection):  # type: ignore[misc]
             remedy=remedy,
         )
 
+    def check_forwarding(self, address: str, port: int) -> None:
+        """Make sure that a port can be reached from the host now; raises the same errors as :meth:`forward`."""
+        with contextlib.suppress(OSError, EOFError):
+            self.forward(address, port).close()
+
     def create_process(self) -> RemoteProcess:
         """Return a command that is not started yet; raises the same errors as :meth:`create_session`."""
         return RemoteProcess(self.create_session())
@@ -307,3 +322,9 @@ def _set_tcp_options(sock: Any) -> None:
     if isinstance(sock, socket.socket):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, TCP_USER_TIMEOUT_MS)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+
+def _acknowledge_now(sock: Any) -> None:
+    """After a login, sshd sends nothing until its last message is acknowledged, which Linux delays by 40 ms."""
+    if isinstance(sock, socket.socket):
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)

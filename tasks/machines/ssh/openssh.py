@@ -199,9 +199,9 @@ class OpenSshConnection:
             self._control_socket, self._is_borrowed = Path(configured[1]), True
         return self._is_borrowed and self.is_alive
 
-    def _read_log(self) -> str:
+    def _read_log(self, start: int = 0) -> str:
         with (self._directory / "log").open("rb") as log:
-            log.seek(max(0, os.fstat(log.fileno()).st_size - _LOG_TAIL_BYTES))
+            log.seek(max(start, os.fstat(log.fileno()).st_size - _LOG_TAIL_BYTES))
             return log.read().decode(errors="replace")
 
     def _login_error(self, messages: str) -> EtcdFlowsError:
@@ -257,14 +257,17 @@ class OpenSshConnection:
     def forward(self, address: str, port: int) -> socket.socket:
         """Connect from the host to a port that it can reach.
 
+        If nothing responds there, or sshd does not allow forwarding, the stream ends immediately.
+
         Raises:
-            HostUnreachable: Nothing responds at that port, or this connection has ended.
-            AccessDenied: sshd does not allow forwarding.
+            HostUnreachable: This connection has ended.
         """
         endpoint = f"{bracket_ipv6(address)}:{port}"
         with self._forwarding_lock:
             if endpoint not in self._forwarded_sockets:
-                self._start_forwarding(endpoint)
+                path = self._directory / f"f{len(self._forwarded_sockets)}"
+                self._request_forwarding(endpoint, "-Oforward", "-L", f"{path}:{endpoint}")
+                self._forwarded_sockets[endpoint] = path
         stream = socket.socket(socket.AF_UNIX)
         try:
             stream.connect(str(self._forwarded_sockets[endpoint]))
@@ -273,15 +276,23 @@ class OpenSshConnection:
             raise self._forwarding_error(endpoint, "the connection has ended") from error
         return stream
 
-    def _start_forwarding(self, endpoint: str) -> None:
-        path = self._directory / f"f{len(self._forwarded_sockets)}"
+    def check_forwarding(self, address: str, port: int) -> None:
+        """Make sure that a port can be reached from the host now.
+
+        Raises:
+            HostUnreachable: Nothing responds at that port, or this connection has ended.
+            AccessDenied: sshd does not allow forwarding.
+        """
         # Only -W reports a refusal: a forwarded socket accepts each client, and then closes its connection.
-        for options in (("-W", endpoint), ("-Oforward", "-L", f"{path}:{endpoint}")):
-            result = self.run_client(*options, timeout=self._ssh.connect_timeout)
-            if result.returncode:
-                reasons = re.findall(r"open failed: ([^\r\n]+)", self._read_log()) or [result.stderr.strip()]
-                raise self._forwarding_error(endpoint, reasons[-1])
-        self._forwarded_sockets[endpoint] = path
+        endpoint = f"{bracket_ipv6(address)}:{port}"
+        self._request_forwarding(endpoint, "-W", endpoint)
+
+    def _request_forwarding(self, endpoint: str, *options: str) -> None:
+        log_size = (self._directory / "log").stat().st_size
+        result = self.run_client(*options, timeout=self._ssh.connect_timeout)
+        if result.returncode:
+            reasons = re.findall(r"open failed: ([^\r\n]+)", self._read_log(log_size)) or [result.stderr.strip()]
+            raise self._forwarding_error(endpoint, reasons[-1])
 
     def _forwarding_error(self, endpoint: str, reason: str) -> EtcdFlowsError:
         message = f"{self._ssh.alias} does not forward connections to {endpoint} ({reason})"

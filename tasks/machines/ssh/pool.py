@@ -1,8 +1,9 @@
 """One SSH connection per host, kept until the process ends.
 
-A connection is opened when it is first needed, under its host's lock; only then are Fabric and paramiko imported. All
-threads share it, one operation at a time (MaxSessions 1 is enough). It is replaced when it has dropped, or has moved so
-much data that SSH would exchange new keys (paramiko has lost transports during that, at 512 MiB).
+A connection is opened when it is first needed; only then are Fabric and paramiko imported. All threads share it: one
+command at a time (MaxSessions 1 is enough), and any number of forwarded streams, which are no sessions. It is replaced
+when it has dropped, or has moved so much data that SSH would exchange new keys (paramiko has lost transports during
+that, at 512 MiB). A connection that was replaced stays open until its last user has ended.
 """
 
 import contextlib
@@ -32,34 +33,53 @@ def create_ssh_connection(host: Host) -> SshConnection:
 
 @dataclass
 class PooledConnection:
-    """The connection and sudo password of one host; to be used only while holding the lock."""
+    """The connection and sudo password of one host. A command holds ``lock``; a forwarded stream need not."""
 
     lock: threading.RLock = field(default_factory=threading.RLock)
     link: SshConnection | None = None
     bytes_transferred: int = 0
     is_slow: bool | None = None  # see tasks.machines.ssh.link_speed; None until it is measured
     sudo_password: bytes | None = field(default=None, repr=False)
+    _login_lock: threading.Lock = field(default_factory=threading.Lock)
+    _links_in_use: list[SshConnection] = field(default_factory=list)  # once for each user
+    _usage_lock: threading.Lock = field(default_factory=threading.Lock)  # never held while waiting for the host
 
-    def ensure_connected(self, host: Host) -> SshConnection:
-        """The open connection; opens one if there is none."""
-        if self.link is not None and (not self.link.is_alive or self.bytes_transferred > RECONNECT_AFTER_BYTES):
-            self.disconnect()
-        if self.link is None:
-            link = create_ssh_connection(host)
-            try:
-                with watch_host(host), report_if_slow(f"connecting to {host.name} over SSH"):
-                    link.open()
-            except BaseException:
-                link.close()
-                raise
-            self.link = link
-            self.bytes_transferred = 0
-        return self.link
+    @contextlib.contextmanager
+    def use_link(self, host: Host) -> Iterator[SshConnection]:
+        """Provide the open connection, and keep it open during the block; logs in if there is none."""
+        with self._login_lock:
+            if (link := self.link) and (not link.is_alive or self.bytes_transferred > RECONNECT_AFTER_BYTES):
+                self.disconnect()
+            with self._usage_lock:
+                link = self.link or create_ssh_connection(host)
+                is_open = link is self.link
+                self._links_in_use.append(link)
+            if not is_open:
+                try:
+                    with watch_host(host), report_if_slow(f"connecting to {host.name} over SSH"):
+                        link.open()
+                except BaseException:
+                    self._end_use(link)
+                    raise
+                self.link, self.bytes_transferred = link, 0
+        try:
+            yield link
+        finally:
+            self._end_use(link)
+
+    def _end_use(self, link: SshConnection) -> None:
+        with self._usage_lock:
+            self._links_in_use.remove(link)
+            is_needed = link is self.link or link in self._links_in_use
+        if not is_needed:
+            link.close()
 
     def disconnect(self) -> None:
-        """Close the connection; the next operation opens another."""
-        link, self.link = self.link, None
-        if link is not None:
+        """Close the connection as soon as nothing uses it; the next operation opens another."""
+        with self._usage_lock:
+            link, self.link = self.link, None
+            is_needed = link in self._links_in_use
+        if link and not is_needed:
             link.close()
 
     def get_sudo_password(self, reference: SecretRef) -> bytes:
@@ -69,13 +89,13 @@ class PooledConnection:
         return self.sudo_password
 
 
-_connections: dict[Hashable, PooledConnection] = {}
+_connections: dict[tuple[Hashable, ...], PooledConnection] = {}
 _connections_lock = threading.RLock()
 #: Number of flows and published tasks that are running in this process.
 _user_count = 0
 
 
-def _pool_key(host: Host) -> Hashable:
+def _pool_key(host: Host) -> tuple[Hashable, ...]:
     # Members of a demo share one machine and the same SSH settings: each gets its own lock.
     return ("ssh", host.ssh) if host.connection == "ssh" else ("local", host.name, host.paths.prefix)
 
@@ -90,11 +110,16 @@ def is_host_responding(host: Host) -> bool:
     return get_contact(_pool_key(host), host.name).is_responding
 
 
+def get_pooled_connection(host: Host) -> PooledConnection:
+    """Return the host's connection, which may not be open yet."""
+    with _connections_lock:
+        return _connections.setdefault(_pool_key(host), PooledConnection())
+
+
 @contextlib.contextmanager
 def reserve_connection(host: Host) -> Iterator[PooledConnection]:
-    """Reserve the host's connection for one operation; other threads wait until the block ends."""
-    with _connections_lock:
-        connection = _connections.setdefault(_pool_key(host), PooledConnection())
+    """Reserve the host's connection for one command; other commands wait until the block ends."""
+    connection = get_pooled_connection(host)
     with connection.lock:
         yield connection
 
@@ -120,15 +145,18 @@ def close_unused_connections() -> None:
 
 
 def close_all_connections() -> None:
-    """Close all connections and discard all secrets; running operations are interrupted after five seconds each."""
+    """Close all connections and discard all secrets; running commands are interrupted after five seconds each."""
     with _connections_lock:
-        connections = list(_connections.values())
+        connections = dict(_connections)
         _connections.clear()
     forget_contacts()
-    for connection in connections:
-        is_locked = connection.lock.acquire(timeout=5.0)
+    for key, connection in connections.items():
+        # Without a connection, nothing runs on the host: a thread that has the lock waits for one that may be off.
+        is_locked = connection.lock.acquire(timeout=5.0 if connection.link or key[0] == "local" else 0)
         try:
             connection.sudo_password = None
+            if not is_locked and (link := connection.link):
+                link.close()
             connection.disconnect()
         finally:
             if is_locked:

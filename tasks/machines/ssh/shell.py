@@ -218,15 +218,19 @@ class Shell:
     def _run_over_ssh(
         self, connection: PooledConnection, command: str, counted_stdin: _CountedInput, timeout: float
     ) -> ProcessResult:
+        def run() -> ProcessResult:
+            with connection.use_link(self.host) as link:
+                return run_process(link.create_process(), command, counted_stdin, timeout)
+
         reused = connection.link is not None
         try:
-            return run_process(connection.ensure_connected(self.host).create_process(), command, counted_stdin, timeout)
+            return run()
         except paramiko.SSHException, OSError, EOFError:
             # A pooled connection may have dropped unnoticed. Nothing was sent, so one retry is safe.
             if counted_stdin.has_started or not reused:
                 raise
             connection.disconnect()
-            return run_process(connection.ensure_connected(self.host).create_process(), command, counted_stdin, timeout)
+            return run()
 
     def _target(self) -> SshTarget:
         if self.host.connection == "local":

@@ -1,7 +1,6 @@
 """Forwards ports through SSH, for ports that can only be reached from a host.
 
-A tunnel opens its own connection, because those of the pool run one operation at a time. After
-:data:`RECONNECT_AFTER_BYTES` bytes, new streams get a new connection; the old one keeps its open streams.
+A tunnel uses the host's connection in :mod:`tasks.machines.ssh.pool`, also while a command runs there.
 """
 
 import contextlib
@@ -9,16 +8,15 @@ import socket
 import ssl
 import tempfile
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Protocol
 
 lazy import httpx
-lazy import paramiko
 
 from tasks.base.config.cluster import Host
 from tasks.errors import AccessDenied, HostUnreachable
-from tasks.machines.ssh.pool import RECONNECT_AFTER_BYTES, create_ssh_connection
+from tasks.machines.ssh.pool import PooledConnection, get_pooled_connection
 lazy from tasks.machines.ssh.pool import SshConnection
 
 _CHUNK_BYTES = 64 << 10
@@ -30,6 +28,8 @@ class _Stream(Protocol):
     def sendall(self, data: bytes, /) -> Any: ...
 
     def shutdown(self, how: int, /) -> Any: ...
+
+    def close(self) -> Any: ...
 
 
 @contextlib.contextmanager
@@ -80,13 +80,14 @@ def open_ssh_tunnel(host: Host, address: str, port: int) -> Iterator[Path]:
         HostUnreachable: No connection to the host, or from the host to that port.
         AccessDenied: The host does not allow forwarding, or refused the login.
     """
+    with _forward(host, lambda link: link.check_forwarding(address, port)):
+        pass  # fails here, not at first use, if the port can't be reached
     tunnel = _Tunnel(host, address, port)
     with tempfile.TemporaryDirectory(prefix="etcd-flows-") as directory, socket.socket(socket.AF_UNIX) as server:
         path = Path(directory, "s")
         server.bind(str(path))
         server.listen()
         try:
-            tunnel.open().close()  # fails here, not at first use, if the port can't be reached
             threading.Thread(target=tunnel.serve, args=(server,), name=f"tunnel-{host.name}", daemon=True).start()
             yield path
         finally:
@@ -95,38 +96,29 @@ def open_ssh_tunnel(host: Host, address: str, port: int) -> Iterator[Path]:
             tunnel.close()
 
 
+@contextlib.contextmanager
+def _forward[T](host: Host, request: Callable[[SshConnection], T]) -> Iterator[tuple[PooledConnection, T]]:
+    """Provide the result of a request to forward, and keep its connection open during the block."""
+    connection = get_pooled_connection(host)
+    with contextlib.ExitStack() as stack:
+        link = stack.enter_context(connection.use_link(host))
+        try:
+            result = request(link)
+        except HostUnreachable:
+            if link.is_alive:
+                raise
+            result = request(stack.enter_context(connection.use_link(host)))  # it had dropped unnoticed
+        yield connection, result
+
+
 class _Tunnel:
     """Forwards each client of a unix socket to a port, through a host."""
 
     def __init__(self, host: Host, address: str, port: int) -> None:
         self._host = host
         self._destination = (address, port)
-        self._connections: list[SshConnection] = []
-        self._bytes_transferred = 0
-        self._lock = threading.Lock()
+        self._streams: set[_Stream] = set()
         self._is_closed = False
-
-    def open(self) -> paramiko.Channel | socket.socket:
-        connection = self._ensure_connected()
-        try:
-            return connection.forward(*self._destination)
-        except HostUnreachable:
-            if connection.is_alive or self._is_closed:
-                raise
-        return self._ensure_connected().forward(*self._destination)
-
-    def _ensure_connected(self) -> SshConnection:
-        with self._lock:
-            if (
-                not self._connections
-                or not self._connections[-1].is_alive
-                or self._bytes_transferred > RECONNECT_AFTER_BYTES
-            ):
-                connection = create_ssh_connection(self._host)
-                connection.open()
-                self._connections.append(connection)
-                self._bytes_transferred = 0
-            return self._connections[-1]
 
     def serve(self, server: socket.socket) -> None:
         while True:
@@ -138,21 +130,35 @@ class _Tunnel:
 
     def _forward_client(self, client: socket.socket) -> None:
         # If the port can't be reached, the client's connection is closed. Closing the channel fails if SSH has ended.
-        with client, contextlib.suppress(HostUnreachable, AccessDenied, OSError, EOFError), self.open() as channel:
-            return_thread = threading.Thread(target=self._copy, args=(channel, client), daemon=True)
-            return_thread.start()
-            self._copy(client, channel)
-            return_thread.join()
-
-    def _copy(self, source: _Stream, target: _Stream) -> None:
-        with contextlib.suppress(OSError, EOFError):
-            while chunk := source.recv(_CHUNK_BYTES):
-                target.sendall(chunk)
-                self._bytes_transferred += len(chunk)
-        with contextlib.suppress(OSError, EOFError):
-            target.shutdown(socket.SHUT_WR)
+        with (
+            client,
+            contextlib.suppress(HostUnreachable, AccessDenied, OSError, EOFError),
+            _forward(self._host, lambda link: link.forward(*self._destination)) as (connection, channel),
+            channel,
+        ):
+            self._streams |= {client, channel}
+            if not self._is_closed:
+                return_thread = threading.Thread(target=_copy, args=(channel, client, connection), daemon=True)
+                return_thread.start()
+                _copy(client, channel, connection)
+                return_thread.join()
+            self._streams -= {client, channel}
 
     def close(self) -> None:
+        """End all streams, also those whose other side does not respond."""
         self._is_closed = True
-        for connection in self._connections:
-            connection.close()
+        for stream in self._streams.copy():
+            with contextlib.suppress(OSError, EOFError):
+                if isinstance(stream, socket.socket):
+                    stream.shutdown(socket.SHUT_RDWR)  # closing it would not wake the thread that waits for data
+                else:
+                    stream.close()
+
+
+def _copy(source: _Stream, target: _Stream, connection: PooledConnection) -> None:
+    with contextlib.suppress(OSError, EOFError):
+        while chunk := source.recv(_CHUNK_BYTES):
+            target.sendall(chunk)
+            connection.bytes_transferred += len(chunk)
+    with contextlib.suppress(OSError, EOFError):
+        target.shutdown(socket.SHUT_WR)

@@ -6,6 +6,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -119,10 +120,13 @@ def test_ports_are_forwarded_or_the_refusal_is_named(
     with open_socket_via_host(host, sshd.address, sshd.port, 30) as stream:
         stream.shutdown(socket.SHUT_WR)
         assert stream.makefile("rb").read().startswith(b"SSH-2.0-")
-    with (
-        pytest.raises(HostUnreachable, match="Connection refused"),
-        open_socket_via_host(host, "127.0.0.1", free_port(), 30),
-    ):
+    with socket.create_server(("127.0.0.1", free_port())) as server:
+        destination = server.getsockname()
+        with ThreadPoolExecutor() as threads:
+            threads.submit(lambda: server.accept()[0].close())  # the tunnel's test of the port
+            with open_socket_via_host(host, *destination, 30):
+                server.accept()[0].close()
+    with pytest.raises(HostUnreachable, match="Connection refused"), open_socket_via_host(host, *destination, 30):
         pass
     strict_host = ssh_client.add_host(make_sshd("strict", options=("AllowTcpForwarding no",)))
     with pytest.raises(AccessDenied, match="AllowTcpForwarding"), open_socket_via_host(strict_host, "127.0.0.1", 1, 30):

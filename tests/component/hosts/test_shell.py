@@ -3,10 +3,12 @@
 import contextlib
 import os
 import signal
+import socket
 import stat
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
 from pathlib import Path
 
@@ -306,6 +308,15 @@ def test_a_connection_is_closed_only_once_nobody_uses_it(sshd: Sshd) -> None:
         assert link.is_alive
     pool.close_unused_connections()
     wait_for(lambda: not sshd.sessions())
+
+
+def test_the_end_of_a_run_does_not_wait_for_a_login(sshd: Sshd) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent_server, ThreadPoolExecutor() as threads:
+        host = sshd.host(port=silent_server.getsockname()[1], connect_timeout=4.5)
+        command = threads.submit(Shell(host).run, "true")
+        with silent_server.accept()[0]:
+            close_all_connections()
+            assert not wait([command], 0.1).done
 
 
 def test_threads_share_one_connection_and_one_session(make_sshd: Callable[..., Sshd]) -> None:
