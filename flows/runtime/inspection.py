@@ -24,7 +24,7 @@ from tasks.health.registry import find_blockers, load_checks, run_checks, select
 from tasks.health.verdict import Verdict, select_diagnosed_errors
 from tasks.machines.etcd.connect import list_member_endpoints
 from tasks.machines.etcd.tasks import get_cluster_view, get_endpoint_cert_expiries
-from tasks.machines.parallel import run_on_hosts
+from tasks.machines.parallel import ContextThreadPool, run_on_hosts
 from tasks.machines.pki.renewal import member_cert_expiries
 from tasks.operations.control_plane.record import find_unfinished_nodes
 from tasks.operations.restore.previous_data import add_unfinished_restore
@@ -44,15 +44,17 @@ def judge_cluster(observation: Observation, *, deep: bool = False) -> Verdict:
     """
     is_deep = deep and not observation.evidence.lock_owner  # no member is stalled during another run
     observation = replace(observation, is_deep=is_deep)
-    data = compare_members(observation)
-    stores = read_stores(observation)
-    comparison = compare_with_copies(observation)
-    control_planes = read_control_planes(observation)
-    observation = replace(observation, catalogs=stores.catalogs).with_evidence(
+    with ContextThreadPool(2) as pool:
+        stores, voters = pool.submit(read_stores, observation), pool.submit(assess_voters, observation)
+        data = compare_members(observation)
+        catalogs = stores.result().catalogs
+        comparison = compare_with_copies(observation)
+    control_planes = read_control_planes(observation)  # afterwards, since a hash stalls the API servers
+    observation = replace(observation, catalogs=catalogs).with_evidence(
         data_difference=data.difference,
-        backup=stores.newest,
+        backup=stores.result().newest,
         missing_data=comparison.missing,
-        wrong_voters=assess_voters(observation).wrong_voters,
+        wrong_voters=voters.result().wrong_voters,
         api_servers=control_planes.statuses,
         kubernetes_certificates=control_planes.certificates,
     )

@@ -4,11 +4,11 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import cache, partial
 from importlib import import_module
-from itertools import groupby
 from pkgutil import iter_modules
 
 from tasks.base.config.cluster import Host, MemberEndpoint
 from tasks.base.findings import Finding
+from tasks.base.run import THREADS
 from tasks.errors import EtcdFlowsError
 from tasks.health.advice.live import find_lock_owner
 from tasks.health.model import AnyCheck, CheckResult, Selection
@@ -43,11 +43,9 @@ def select_checks(checks: Iterable[AnyCheck], *selections: Selection) -> list[An
 
 
 def run_checks(checks: Iterable[AnyCheck], observation: Observation) -> list[CheckResult]:
-    """Run the checks, those of one module in parallel. A check that does not apply now has no result."""
-    results = list[CheckResult | None]()
-    with ContextThreadPool(8) as pool:
-        for _, checks_of_module in groupby(checks, lambda check: check.judge.__module__):
-            results += pool.map(partial(_run_check, observation=observation), checks_of_module)
+    """Run the checks in parallel; the results have their order. A check that does not apply now has no result."""
+    with ContextThreadPool(THREADS) as pool:
+        results = list(pool.map(partial(_run_check, observation=observation), checks))
     return [result for result in results if result]
 
 

@@ -9,9 +9,10 @@ import socket
 import ssl
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
+from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from itertools import pairwise
+from itertools import pairwise, permutations
 from typing import Literal, NamedTuple
 
 lazy import httpx
@@ -28,7 +29,7 @@ from tasks.data.cluster.state import ClusterState
 from tasks.errors import AccessDenied, EtcdFlowsError
 from tasks.machines.etcd.connect import connect_member
 from tasks.machines.etcd.errors import LoginTimedOut, QuorumMissing
-from tasks.machines.etcd.health import MemberMetrics, open_peer_port
+from tasks.machines.etcd.health import MemberMetrics, create_peer_context, open_peer_port
 from tasks.machines.etcd.members import find_loopback_address, with_running_settings
 from tasks.machines.etcd.tasks import read_host_metrics
 from tasks.machines.hosts.fact_lines import FactLines
@@ -246,20 +247,23 @@ class Handshake(NamedTuple):
 def try_handshakes(state: ClusterState, names: Collection[str]) -> tuple[Handshake, ...]:
     """Let each of these members connect to all other running members, and those to it, as etcd does."""
     hosts = hosts_with_running_member(state.cluster, state.facts)
-    pairs = [(source, target) for source in hosts for target in hosts if source != target]
-    with ContextThreadPool(len(pairs) or 1) as pool:
+    pairs = [
+        (source, target) for source, target in permutations(hosts, 2) if source.name in names or target.name in names
+    ]
+    sources = dict.fromkeys(source for source, _ in pairs)
+    with ContextThreadPool(len(sources) + len(pairs) or 1) as pool:
+        contexts = {source.name: pool.submit(create_peer_context, source) for source in sources}
         attempts = [
-            pool.submit(_try_handshake, source, target, state.facts[source.name])
+            pool.submit(_try_handshake, source, target, state.facts[source.name], contexts[source.name])
             for source, target in pairs
-            if source.name in names or target.name in names
         ]
     return tuple(attempt.result() for attempt in attempts)
 
 
-def _try_handshake(source: Host, target: Host, source_facts: HostFacts) -> Handshake:
-    handshake = _request_version(source, target)
+def _try_handshake(source: Host, target: Host, source_facts: HostFacts, context: Future[ssl.SSLContext]) -> Handshake:
+    handshake = _request_version(source, target, context)
     if handshake.outcome == "refused":  # a member that ends closes the connection, too; a second attempt gets none
-        handshake = _request_version(source, target)
+        handshake = _request_version(source, target, context)
     if handshake.outcome != "refused" or handshake.reason == _UNUSABLE_KEY_PAIR:
         return handshake
     address, chain = _find_source_address(source, target), read_host_certificates(source, source_facts, "peer")
@@ -304,9 +308,9 @@ def _find_source_address(source: Host, target: Host) -> str:
     return ""
 
 
-def _request_version(source: Host, target: Host) -> Handshake:
+def _request_version(source: Host, target: Host, context: Future[ssl.SSLContext]) -> Handshake:
     try:
-        with open_peer_port(source, target.peer_url) as client:
+        with open_peer_port(source, target.peer_url, context.result()) as client:
             read_response(client, "GET", "/version", headers={"padding": "0" * _LARGE_REQUEST_BYTES})
     except ssl.SSLError:  # the key pair can't be loaded; httpx wraps the errors of a connection
         return Handshake(source.name, target.name, "refused", _UNUSABLE_KEY_PAIR)

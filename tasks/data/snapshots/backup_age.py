@@ -1,6 +1,7 @@
 """How old the newest backup may be, and which dates show a wrong clock. Pure."""
 
 from datetime import UTC, datetime, timedelta
+from functools import cache
 from itertools import islice, pairwise
 
 from cronsim import CronSim, CronSimError
@@ -31,6 +32,7 @@ _SAMPLED_RUNS = 170
 _SAMPLE_START = datetime(2026, 1, 1, tzinfo=UTC)
 
 
+@cache
 def max_backup_age_for_cron(cron: str) -> timedelta:
     """Return the maximum time without a backup: the schedule's longest interval plus a margin.
 

@@ -47,22 +47,31 @@ def list_members_via_peer_port(hosts: Sequence[Host]) -> tuple[MemberListEntry, 
     """
 
     def list_members(host: Host) -> tuple[MemberListEntry, ...]:
-        with open_peer_port(host, host.peer_url) as client:
+        with open_peer_port(host, host.peer_url, create_peer_context(host)) as client:
             return parse_member_list(host.name, read_response(client, "GET", "/members").text)
 
     member_lists, _ = run_on_hosts(hosts, in_thread(list_members))
     return min(member_lists.values(), key=count_voters, default=())
 
 
-def open_peer_port(host: Host, peer_url: str) -> AbstractContextManager[httpx.Client]:
-    """An HTTP client that connects to a peer port as the host's member does: from there, and with its certificate.
+def create_peer_context(host: Host) -> ssl.SSLContext:
+    """The TLS settings for connecting to a peer port as the host's member does, with its certificate.
 
-    The server's certificate is not verified, since SSH has verified the host. Use the result as a context manager.
+    The server's certificate is not verified, since SSH has verified the host.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     if host.peer_scheme == "https":
         load_key_pair_from_host(context, host, get_host_kind(host).read_key_pair_script("peer"))
+    return context
+
+
+def open_peer_port(host: Host, peer_url: str, context: ssl.SSLContext) -> AbstractContextManager[httpx.Client]:
+    """An HTTP client that connects from a host to a peer port. Use the result as a context manager.
+
+    Args:
+        context: From :func:`create_peer_context`.
+    """
     return open_http_client_via_host(host, peer_url, context, _PEER_TIMEOUT_SECONDS)
 
 
@@ -83,8 +92,8 @@ _SLOW_WATCHERS_METRIC = "etcd_debugging_mvcc_slow_watcher_total"
 _APPLIED_REQUESTS_METRIC = "etcd_server_apply_duration_seconds_count"
 _SNAPSHOT_METRICS = ("etcd_network_snapshot_receive_inflights_total", "etcd_server_snapshot_apply_in_progress_total")
 _COMPACTION_LABELS = {"op": "Compaction", "success": "true"}
-#: Most lines are these, and parsing them takes longer than the request.
-_UNUSED_LINE_PREFIXES = ("# HELP ", "grpc_", "go_")
+#: A member reports over a thousand lines, and parsing all of them takes longer than the request.
+_USED_LINE_PREFIXES = ("etcd_debugging_", "etcd_server_", "etcd_disk_defrag_", "etcd_network_snapshot_")
 #: Minimum number of values in a histogram: a busy minute must not decide.
 MIN_HISTOGRAM_SAMPLES = 1000
 
@@ -143,11 +152,15 @@ def parse_member_metrics(name: str, text: str) -> MemberMetrics:
         return _parse_samples(text)
 
 
+def _is_used(line: str) -> bool:
+    return line.startswith(_FSYNC_BUCKET_METRIC) or (line.startswith(_USED_LINE_PREFIXES) and "_bucket{" not in line)
+
+
 def _parse_samples(text: str) -> MemberMetrics:
     fsync_counts = dict[float, float]()
     values = defaultdict[str, float](float)
     applied_compactions = 0.0
-    wanted = "\n".join(line for line in text.split("\n") if not line.startswith(_UNUSED_LINE_PREFIXES))
+    wanted = "\n".join(line for line in text.split("\n") if _is_used(line))
     samples = (sample for family in text_string_to_metric_families(wanted) for sample in family.samples)
     for sample in samples:
         if sample.name == _FSYNC_BUCKET_METRIC and "le" in sample.labels:

@@ -1,5 +1,6 @@
 """What follows from the declaration of a check."""
 
+import threading
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -15,7 +16,7 @@ from tasks.errors import StoreError
 from tasks.health.advice.diagnoses import diagnose
 from tasks.health.advice.evidence import Evidence
 from tasks.health.incidents import build_check_results
-from tasks.health.model import Check
+from tasks.health.model import AnyCheck, Check
 from tasks.health.observe import Observation, each_host, everything, fact
 from tasks.health.registry import find_blockers, load_checks, run_checks
 from tests.support.members.member_facts import make_cluster_state
@@ -58,6 +59,21 @@ def test_a_new_file_is_enough_to_break_a_promise_and_block_a_flow(
     assert (broken.name, broken.evidence) == (SURVIVES, "etcd-01..03: it has stopped")
     assert [error.host for error in find_blockers(results, "upgrade-cluster")] == list(observation.facts)
     assert find_blockers(results, "disaster-restore") == []
+
+
+def test_checks_of_different_modules_do_not_wait_for_each_other() -> None:
+    both_run = threading.Barrier(2, timeout=10)
+
+    def make_check(name: str) -> AnyCheck:
+        def judge(_observation: Observation) -> Finding:
+            both_run.wait()
+            return Finding.ok("fine")
+
+        judge.__module__ = name
+        return Check(name, everything, judge)
+
+    results = run_checks([make_check("b"), make_check("a")], observe_healthy_cluster())
+    assert [result.check.id for result in results] == ["b", "a"]
 
 
 def test_a_fact_is_read_once_and_only_checks_that_apply_have_a_result() -> None:
