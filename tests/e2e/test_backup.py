@@ -17,7 +17,16 @@ from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
-from tests.support.cli.cluster_cli import CliResult, ClusterCli, etcdctl, main_pid, read_timeline
+from tests.lab.system import wait_until
+from tests.support.cli.cluster_cli import (
+    STATE_FILE,
+    CliResult,
+    ClusterCli,
+    RunningCluster,
+    etcdctl,
+    main_pid,
+    read_timeline,
+)
 from tests.support.cli.fixtures import MakeProduct
 from tests.support.s3.fixtures import running_s3
 from tests.support.s3.server import S3Server
@@ -100,6 +109,16 @@ def backed_up(cluster: BackedUpCluster) -> Iterator[BackedUpCluster]:
         store.sweep(datetime.now(UTC) + timedelta(minutes=1))
 
 
+def find_follower(backed_up: BackedUpCluster) -> LabHost:
+    running = RunningCluster(backed_up.product, backed_up.hosts)
+    return running.others(running.leader())[0]
+
+
+def read_backup_timeline(backed_up: BackedUpCluster) -> int | None:
+    (entry,) = backed_up.entries(backed_up.local)
+    return entry.manifest.timeline.number if entry.manifest.timeline else None
+
+
 def newest_revision(host: LabHost) -> int:
     (status,) = json.loads(etcdctl(host, "endpoint status -w json"))
     return int(status["Status"]["header"]["revision"])
@@ -146,3 +165,29 @@ def test_a_backup_without_a_store_is_an_input_error(backed_up: BackedUpCluster) 
     backed_up.product.write({key: value for key, value in backed_up.content.items() if key != "snapshots"})
     result = backed_up.backup(code=2)
     assert "no store for snapshots is configured" in result.errors[0]["message"]
+
+
+def test_the_host_of_a_stopped_member_decides_the_timeline_if_the_others_do_not(backed_up: BackedUpCluster) -> None:
+    stopped = find_follower(backed_up)
+    forgetful = next(host for host in backed_up.hosts if host is not stopped)
+    number = read_timeline(stopped)["number"]
+    stopped.exec("systemctl stop etcd")
+    forgetful.exec(f"mv {STATE_FILE} /root/state")
+    try:
+        backed_up.backup()
+    finally:
+        forgetful.exec(f"mv /root/state {STATE_FILE}")
+        stopped.exec("systemctl start etcd")
+    assert read_backup_timeline(backed_up) == number
+
+
+def test_a_backup_does_not_wait_for_a_host_that_is_cut_off(backed_up: BackedUpCluster) -> None:
+    follower = find_follower(backed_up)
+    follower.disconnect()
+    try:
+        output = backed_up.backup(as_json=False).output
+    finally:
+        follower.reconnect()
+    assert f"{follower.name}: not locked there: its member does not respond" in output
+    assert read_backup_timeline(backed_up) == read_timeline(follower)["number"]
+    wait_until("it serves again", lambda: follower.exec_result("etcdctl endpoint health").returncode == 0, 60)

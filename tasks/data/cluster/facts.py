@@ -1,6 +1,6 @@
 """Observing all hosts of a cluster in parallel. Nothing is changed."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -96,15 +96,31 @@ def add_lost_host_remedies(cluster: Cluster, facts: Mapping[str, HostFacts], unr
     }
 
 
-def read_current_timeline(cluster: Cluster, lock: ClusterLock | None) -> Timeline | None:
-    """The timeline that a majority of all hosts uses, asking the locked ones; None if there is no such majority."""
-    return read_majority_timeline(cluster, lock.hosts if lock else ())
+def read_current_timeline(
+    cluster: Cluster, lock: ClusterLock | None, spare_names: Collection[str] = ()
+) -> Timeline | None:
+    """The timeline that a majority of all hosts uses, asking the locked ones; None if there is no such majority.
+
+    Args:
+        spare_names: Hosts that may have been left out of the lock; see :func:`read_majority_timeline`.
+    """
+    locked_hosts = lock.hosts if lock else ()
+    spare_hosts = [host for host in cluster.hosts if host.name in spare_names and host not in locked_hosts]
+    return read_majority_timeline(cluster, locked_hosts, spare_hosts if len(locked_hosts) >= cluster.quorum else ())
 
 
-def read_majority_timeline(cluster: Cluster, hosts: Iterable[Host]) -> Timeline | None:
-    """The timeline that a majority of all hosts uses, asking these; None if there is no such majority."""
+def read_majority_timeline(
+    cluster: Cluster, hosts: Sequence[Host], spare_hosts: Sequence[Host] = ()
+) -> Timeline | None:
+    """The timeline that a majority of all hosts uses, asking these; None if there is no such majority.
+
+    Args:
+        spare_hosts: Are asked only if the others have a timeline, but too few of them agree.
+    """
     facts, errors = run_on_hosts(hosts, in_thread(partial(_read_data_facts, cluster)))
     timeline = find_majority_timeline(cluster, confirm_records(facts, cluster.quorum))
+    if timeline is None and spare_hosts and any(host_facts.state for host_facts in facts.values()):
+        return read_majority_timeline(cluster, [*hosts, *spare_hosts])
     if timeline is None:
         for error in errors.values():
             emit("warning", Message("its timeline is unknown: ", error.message), host=error.host)

@@ -1,7 +1,7 @@
 """Holding the lock of a cluster for a block of code. The hosts are observed in the round trip that locks them."""
 
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 
@@ -117,12 +117,16 @@ def host_lock(
 
 
 @contextmanager
-def capture_lock(cluster: Cluster, flow: str) -> Iterator[ClusterLock | None]:
+def capture_lock(cluster: Cluster, flow: str, silent_names: Collection[str] = ()) -> Iterator[ClusterLock | None]:
     """Hold the lock on the hosts where it can be acquired, for a run that only reads the cluster.
 
     A backup must work while a host is down or its disk is read-only or full, and even while no host can be reached by
     SSH. Two backups, or a backup and a restore, exclude each other if both can lock at least one common host. If the
     caller already holds the lock (for the safety snapshot of a restore), that one is used.
+
+    Args:
+        silent_names: Hosts that may be off. They are not waited for if the others are a majority, and can be locked:
+            any other run that locks a majority then needs one of those.
 
     Returns:
         The lock, or None if it can't be acquired on any host.
@@ -134,7 +138,28 @@ def capture_lock(cluster: Cluster, flow: str) -> Iterator[ClusterLock | None]:
     if outer_lock is not None and set(cluster.hosts) & set(outer_lock.hosts):
         yield outer_lock
         return
-    with host_lock(cluster.hosts, cluster.name, flow, min_hosts=0) as (lock, _):
+    with ExitStack() as stack:
+        lock = _lock_responding_majority(stack, cluster, flow, silent_names)
+        if lock is None:
+            lock, _ = stack.enter_context(host_lock(cluster.hosts, cluster.name, flow, min_hosts=0))
         if cluster.hosts and not lock.hosts:
             emit("warning", "no host can be locked: continuing without a lock")
         yield lock if lock.hosts else None
+
+
+def _lock_responding_majority(
+    stack: ExitStack, cluster: Cluster, flow: str, silent_names: Collection[str]
+) -> ClusterLock | None:
+    """Lock a majority without the silent hosts, until the stack is closed; None if there are none, or if that fails."""
+    hosts = [host for host in cluster.hosts if host.name not in silent_names]
+    if not cluster.quorum <= len(hosts) < len(cluster.hosts):
+        return None
+    try:
+        lock, _ = stack.enter_context(host_lock(hosts, cluster.name, flow, min_hosts=cluster.quorum))
+    except LockHeld:
+        raise
+    except EtcdFlowsError:
+        return None
+    for name in sorted(silent_names):
+        emit("warning", "not locked there: its member does not respond", host=name)
+    return lock

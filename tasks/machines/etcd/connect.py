@@ -14,8 +14,10 @@ gRPC is imported only when it is used, since that takes long.
 
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, as_completed, wait
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -35,7 +37,7 @@ from tasks.machines.etcd.ranking import (
     rank_members_to_read,
     select_largest_cluster,
 )
-from tasks.machines.parallel import in_thread, run_on_hosts
+from tasks.machines.parallel import ErrorsByHost, collect_results, start_in_daemon_thread
 from tasks.machines.pki.client import check_client_cert_not_expired, get_operator_client_files
 from tasks.machines.pki.tls_files import check_tls_files
 from tasks.machines.ssh.link_speed import is_worth_compressing
@@ -47,7 +49,9 @@ MemberAddress = Host | MemberEndpoint
 #: Seconds in which a member that has a quorum completes a read.
 _OWN_QUORUM_SECONDS = 2.0
 #: Seconds to wait for a member whose host shows no process. It is asked nevertheless: it may have started by now.
-_STOPPED_MEMBER_SECONDS = 1.0
+_STOPPED_MEMBER_SECONDS = 0.25
+#: Seconds that the other members get after a serving majority has responded, if the caller can do without them.
+_MINORITY_SECONDS = 1.0
 
 
 def connect_member(
@@ -149,17 +153,26 @@ class ReachableMembers:
         """The address of the first choice."""
         return self.addresses[self.choices[0].name]
 
+    @property
+    def silent_names(self) -> set[str]:
+        """The members that have not responded either way."""
+        return self.member_errors.keys() - {status.name for status in self.statuses}
 
-def find_reachable_members(cluster: Cluster) -> ReachableMembers:
+
+def find_reachable_members(cluster: Cluster, *, waits_for_minority: bool = True) -> ReachableMembers:
     """Query all members in parallel: on their client ports, and over SSH unless a serving majority responds there.
 
     A minority may be cut off from the others, which continue without it, or may serve on its own.
+
+    Args:
+        waits_for_minority: If false, a member that is much slower than a serving majority counts as not responding.
 
     Raises:
         LoginFailed: The members reject the login.
         SnapshotError: No member can be read either way.
     """
-    members = select_reachable_members(cluster, list_member_endpoints(cluster), _query_member)
+    endpoints = list_member_endpoints(cluster)
+    members = select_reachable_members(cluster, endpoints, _query_member, waits_for_minority=waits_for_minority)
     statuses = (
         replace(status, leader_id="0") if _is_deposed(members, status) else status for status in members.statuses
     )
@@ -184,14 +197,18 @@ def _is_deposed(members: ReachableMembers, status: MemberStatus) -> bool:
 
 
 def select_reachable_members(
-    cluster: Cluster, endpoints: Sequence[MemberEndpoint], query: Callable[[MemberAddress], MemberResponse]
+    cluster: Cluster,
+    endpoints: Sequence[MemberEndpoint],
+    query: Callable[[MemberAddress], MemberResponse],
+    *,
+    waits_for_minority: bool = True,
 ) -> ReachableMembers:
     """The decisions of :func:`find_reachable_members`; ``query`` raises the error of a member that does not respond."""
-    direct = _query_members(endpoints, query, "etcd's client port is reachable from here")
-    serving_count, _ = _rank_choices(direct)
-    if direct.choices and (not direct.member_errors or 2 * serving_count > len(endpoints)):
+    query_all = partial(_query_members, query=query, waits_for_minority=waits_for_minority)
+    direct = query_all(endpoints, "etcd's client port is reachable from here")
+    if direct.choices and (not direct.member_errors or _is_serving_majority(direct.statuses, len(endpoints))):
         return direct
-    over_ssh = _query_members(cluster.hosts, query, _explain_ssh(direct))
+    over_ssh = query_all(cluster.hosts, _explain_ssh(direct))
     if not direct.choices and not over_ssh.choices:
         check_login_accepted([*direct.member_errors.values(), *over_ssh.member_errors.values()])
         check_etcd_installed(cluster, over_ssh.member_errors)
@@ -239,12 +256,39 @@ def _query_address(address: MemberAddress, timeout: float = REQUEST_TIMEOUT_SECO
 
 
 def _query_members(
-    addresses: Sequence[MemberAddress], query: Callable[[MemberAddress], MemberResponse], why: Wording
+    addresses: Sequence[MemberAddress],
+    why: Wording,
+    *,
+    query: Callable[[MemberAddress], MemberResponse],
+    waits_for_minority: bool,
 ) -> ReachableMembers:
-    responses, errors = run_on_hosts(addresses, in_thread(query))
+    pending = {address.name: start_in_daemon_thread(partial(query, address), "member") for address in addresses}
+    late_errors = {} if waits_for_minority else _give_up_on_minority(pending)
+    responses, errors = collect_results({name: work for name, work in pending.items() if name not in late_errors})
     statuses = tuple(response.status for response in responses.values())
     responding = {name: response.address for name, response in responses.items()}
-    return ReachableMembers(why, rank_members_to_read(statuses), statuses, responding, errors)
+    return ReachableMembers(why, rank_members_to_read(statuses), statuses, responding, errors | late_errors)
+
+
+def _give_up_on_minority(pending: Mapping[str, Future[MemberResponse]]) -> ErrorsByHost:
+    """Wait until all queries have ended, or until shortly after a majority serves; return errors for the others."""
+    statuses = list[MemberStatus]()
+    for query in as_completed(pending.values()):
+        if query.exception() is None:
+            statuses.append(query.result().status)
+        if _is_serving_majority(statuses, len(pending)):
+            break
+    wait(pending.values(), _MINORITY_SECONDS)
+    text = f"no response within {_MINORITY_SECONDS:g} s after a majority of the members"
+    remedy = Message("run: ", Command("check-cluster"))
+    return {
+        name: HostUnreachable(text, host=name, remedy=remedy) for name, query in pending.items() if not query.done()
+    }
+
+
+def _is_serving_majority(statuses: Sequence[MemberStatus], member_count: int) -> bool:
+    serving_count, _ = rank_cluster(select_largest_cluster(statuses))
+    return 2 * serving_count > member_count
 
 
 def _rank_choices(members: ReachableMembers) -> tuple[int, int]:

@@ -65,8 +65,9 @@ def backup_lock(backup: Backup) -> Iterator[None]:
     with ExitStack() as locks:
         with suppress(InputError):  # the state directory can't be written
             locks.enter_context(hold_local_command_lock(cluster_state_dir(backup.cluster), "snapshot-backup"))
-        backup.lock = locks.enter_context(capture_lock(backup.cluster, "snapshot-backup"))
-        backup.timeline = _read_timeline(backup.cluster, backup.lock)
+        silent_names = backup.sources.silent_names
+        backup.lock = locks.enter_context(capture_lock(backup.cluster, "snapshot-backup", silent_names))
+        backup.timeline = _read_timeline(backup.cluster, backup.lock, silent_names)
         yield
 
 
@@ -167,7 +168,7 @@ def rank_members(cluster: Cluster) -> ReachableMembers:
         SnapshotError: No member can be read.
     """
     for _ in poll_for(_ELECTION_SECONDS, interval=1):
-        members = find_reachable_members(cluster)
+        members = find_reachable_members(cluster, waits_for_minority=False)
         if not find_members_with_other_writes(members.statuses):
             break
     has_all = not members.member_errors and all(status.has_leader for status in members.statuses)

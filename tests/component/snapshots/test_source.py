@@ -2,6 +2,7 @@
 
 import hashlib
 import os
+import signal
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -131,3 +132,21 @@ def test_finding_sources_fails_if_no_member_responds(make_members: Make) -> None
     ) as excinfo:
         find_reachable_members(member.cluster_with_certificate)
     assert "check-cluster" in str(excinfo.value.remedy)
+
+
+def test_a_silent_member_is_given_up_on_request_after_a_serving_majority(make_members: Make) -> None:
+    members = make_members(members=3)
+    for member in members:
+        member.start(ready=False)
+    for member in members:
+        member.wait()
+    cluster = members[0].cluster_with_certificate
+    follower = find_reachable_members(cluster).choices[0].name
+    process = next(member.process for member in members if member.host.name == follower)
+    assert process
+    process.send_signal(signal.SIGSTOP)
+    sources = find_reachable_members(cluster, waits_for_minority=False)
+    assert sources.silent_names == {follower}
+    assert get_capture_method(sources.best_address) == "stream"
+    assert "after a majority" in str(sources.member_errors[follower])
+    assert "timed out after 5 s" in str(find_reachable_members(cluster).member_errors[follower])

@@ -34,6 +34,27 @@ def test_a_backup_works_while_hosts_cannot_be_locked(tmp_path: Path, broken: tup
 
 
 @pytest.mark.parametrize(
+    ("silent", "broken", "locked"),
+    [(ALL[:1], (), ALL[1:]), (ALL[:1], ALL[1:2], ALL[::2]), (ALL[:2], (), ALL)],
+)
+def test_a_backup_leaves_out_silent_hosts_only_if_it_locks_a_majority(
+    tmp_path: Path, silent: tuple[str, ...], broken: tuple[str, ...], locked: tuple[str, ...]
+) -> None:
+    cluster = make_local_cluster(tmp_path)
+    break_locks(cluster, broken)
+    with locking.capture_lock(cluster, "snapshot-backup", silent):
+        assert tuple(host.name for host in cluster.hosts if lock_path(host).is_file()) == locked
+
+
+def test_a_backup_that_leaves_out_a_host_is_stopped_by_a_run_with_a_majority(tmp_path: Path) -> None:
+    cluster = make_local_cluster(tmp_path)
+    with locking.host_lock(cluster.hosts[:2], cluster.name, "disaster-restore"):
+        backup_lock = locking.capture_lock(cluster, "snapshot-backup", ALL[:1])
+        with pytest.raises(LockHeld, match="disaster-restore"):
+            Context().run(backup_lock.__enter__)
+
+
+@pytest.mark.parametrize(
     ("reachable", "broken", "error"),
     [
         (ALL, ALL[1:2], ""),

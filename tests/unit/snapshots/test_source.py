@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import time
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
@@ -153,6 +154,20 @@ def test_a_member_that_has_a_leader_again_is_streamed() -> None:
     sources = select_reachable_members(cluster, list_member_endpoints(cluster), query)
     assert member.get_capture_method(sources.best_address) == "stream"
     assert [choice.name for choice in sources.choices] == ["c", "b"]
+
+
+@pytest.mark.parametrize("leader_ids", [("a", "0"), ("a", "b")])
+def test_a_slow_member_is_waited_for_unless_the_others_serve_together(leader_ids: tuple[str, str]) -> None:
+    cluster = specs.make_cluster(*(specs.make_host(name) for name in "abc"))
+    leader_by_name = dict(zip("abc", (*leader_ids, "a"), strict=True))
+
+    def query(address: MemberAddress) -> MemberResponse:
+        time.sleep(1.5 if address.name == "c" else 0)
+        return MemberResponse(address, member_status(address.name, leader_id=leader_by_name[address.name]))
+
+    sources = select_reachable_members(cluster, list_member_endpoints(cluster), query, waits_for_minority=False)
+    assert {choice.name for choice in sources.choices} == {"a", "c"}
+    assert member.get_capture_method(sources.best_address) == "stream"
 
 
 def test_each_rank_has_its_reason() -> None:
