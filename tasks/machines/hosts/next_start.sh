@@ -33,7 +33,9 @@ while [ $# -gt 0 ]; do
 done
 '
 
-encode() { printf %s "$1" | base64 -w0; }
+encode() {
+  case $1 in *[!0-9A-Za-z./_@-]*) printf %s "$1" | base64 -w0 ;; *) printf '=%s' "$1" ;; esac
+}
 
 # Argument: settings. Prints the kind and the path of each file that etcd opens with them, one a line.
 list_needed_files() {
@@ -72,7 +74,13 @@ compute_start_time() {
 }
 
 # Prints the values of a property of the unit, from $unit_properties.
-unit_property() { printf '%s\n' "$unit_properties" | sed -n "s/^$1=//p"; }
+unit_property() {
+  while IFS= read -r property; do
+    case $property in "$1="*) printf '%s\n' "${property#*=}" ;; esac
+  done <<END
+$unit_properties
+END
+}
 
 # Argument: a property with commands. Prints the programs that have to succeed.
 list_unit_programs() { unit_property "$1" | sed -n 's/^{ path=\(\/[^ ]*\) .* ignore_errors=no .*/\1/p'; }

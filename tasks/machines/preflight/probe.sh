@@ -13,9 +13,10 @@ nearest() {
   near=$(readlink -f -- "${near:-/}")
 }
 
-# Ports in hexadecimal, as in /proc/net/tcp; 0A is LISTEN (proc(5)).
+# Ports in hexadecimal, as in /proc/net/tcp; 0A is LISTEN (proc(5)). A shell reads one byte at a time, and a busy host
+# has thousands of connections and open files: so here and below, grep drops most lines first.
 ports_listening() {
-  { cat /proc/net/tcp /proc/net/tcp6 2>/dev/null || true; } | while read -r _ local _ state _ _ _ _ _ number _; do
+  { grep -hF ' 0A ' /proc/net/tcp /proc/net/tcp6 2>/dev/null || true; } | while read -r _ local _ state _ _ _ _ _ number _; do
     [ "$state" = 0A ] || continue
     case " $* " in *" ${local##*:} "*) printf '%s\t%s\t%s\n' "${local%:*}" "${local##*:}" "$number" ;; esac
   done
@@ -27,7 +28,8 @@ look_ports() {
   taken=$(ports_listening "$@")
   [ -n "$taken" ] || return 0
   inodes=$(printf '%s\n' "$taken" | while read -r _ _ number; do printf ' %s ' "$number"; done)
-  { ls -l /proc/[0-9]*/fd 2>/dev/null || true; } | while IFS= read -r line; do
+  patterns=$(for number in $inodes; do printf '|socket:.%s.$' "$number"; done)
+  { ls -l /proc/[0-9]*/fd 2>/dev/null || true; } | grep -aE "^/proc/$patterns" | while IFS= read -r line; do
     case $line in
       /proc/*:) pid=${line#/proc/} pid=${pid%%/*} ;;
       *' -> socket:['*)

@@ -6,7 +6,7 @@
 #   enter_dir          is for what that user can't do: change an owner, and read files that root has left there.
 # Without root, they only run the command.
 
-script_uid=$(id -u) nobody_id=65534
+script_uid=$(id -u) nobody_id=65534 trusted_program=''
 is_root() { [ "$script_uid" = 0 ]; }
 
 # Arguments: a path; optionally a user id that is trusted like root. Follows links up to the first entry that belongs to
@@ -103,9 +103,13 @@ require_root_program() (
   case $path in */*) require_root_path "$path" ;; esac
 )
 
-# Runs a program, unless another user could have replaced it.
+# Runs a program, unless another user could have replaced it. Only root can change the answer for an absolute path, so
+# it is kept for the next call.
 run_trusted() {
-  require_root_program "$1" || return 126
+  if [ "${trusted_program:-/}" != "$1" ]; then
+    require_root_program "$1" || return 126
+    case $1 in /*) trusted_program=$1 ;; esac
+  fi
   "$@"
 }
 

@@ -322,6 +322,14 @@ def test_root_runs_no_program_through_a_link_in_proc(machine: HostileHost) -> No
     assert not (machine.secrets / "ran").exists()
 
 
+def test_a_trusted_program_does_not_vouch_for_the_next_one(machine: HostileHost) -> None:
+    program = machine.data / "program"
+    program.write_text("#!/bin/sh\necho ran\n")
+    program.chmod(0o755)
+    script = f"run_trusted /bin/echo one\nrun_trusted {program} || run_trusted {program} || run_trusted /bin/echo two"
+    assert Shell(machine.host).run(script).text.split() == ["one", "two"]
+
+
 def test_a_directory_that_an_access_control_list_shares_is_not_roots(machine: HostileHost) -> None:
     """As after ``setfacl -m u:daemon:rwx``; the format is in the kernel's posix_acl_xattr.h."""
     entries = [(1, 7, -1), (2, 7, pwd.getpwnam(USER).pw_uid), (4, 5, -1), (16, 7, -1), (32, 5, -1)]
