@@ -19,7 +19,9 @@ import pytest
 from deployments.cli.commands import demo
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.load import load_cluster
+from tasks.base.run import call_with_retries
 from tasks.machines.pki.client import get_operator_client_files
+from tasks.machines.ssh.errors import is_transient_host_error
 from tests.lab.releases import VERSIONS, ensure_binaries
 from tests.support.bench.backup_history import extend_history, run_cluster_with_bucket
 from tests.support.bench.figures import describe_machine, publish_section
@@ -231,7 +233,8 @@ def cluster_with_ssh(product: ClusterCli) -> Situations:
     hosts[-1].power_cut()
     hosts[-1].disconnect()
     with connect_first_member(operator.cluster) as client:
-        client.newest_revision()  # waits for the election
+        # This waits for the election, which may end the first attempt.
+        call_with_retries("read", client.newest_revision, is_transient_host_error)
     yield "small, SSH, one host off", operator, HOST_OFF_CASES
     product.lab.boot_fresh_hosts(0)
 
