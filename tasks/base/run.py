@@ -26,10 +26,10 @@ from typing import Any, Literal, Protocol, Self
 from tasks.base.config.current_cluster import get_retry_settings
 from tasks.base.messages import Wording
 from tasks.base.output.blocks import Block, map_texts
-from tasks.base.output.incidents import CheckResults
 from tasks.base.output.progress import emit, warn_about_retry
-from tasks.base.output.snapshot_list import SnapshotList
 from tasks.errors import EtcdFlowsError, InputError
+lazy from tasks.base.output.incidents import CheckResults
+lazy from tasks.base.output.snapshot_list import SnapshotList
 
 #: Tasks that run at the same time: more than a cluster has members.
 THREADS = 32

@@ -50,6 +50,13 @@ def test_help_version_and_completion_import_nothing_heavy(words: tuple[str, ...]
     assert not imported & {"prefect", "pydantic", "fabric", "paramiko", "etcd3", "grpc", "cryptography", "rich"}
 
 
+@pytest.mark.parametrize("command", ["logs", "restores", "snapshots_list", "snapshots_show", "validate"])
+def test_short_commands_import_neither_certificates_nor_operations(command: str) -> None:
+    script = f"import sys, deployments.cli.commands.{command}; print(*sys.modules)"
+    result = subprocess.run([sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, check=True)
+    assert not {"cryptography.x509", "tasks.operations"} & set(result.stdout.split())
+
+
 @pytest.mark.parametrize(
     ("words", "modules"),
     [("", ""), ("snapshots", ""), ("locks", "locks"), ("snapshots unpin", "snapshots_pin")],

@@ -28,7 +28,7 @@ from tasks.errors import to_single_line
 from tasks.machines.hosts.kinds import get_host_kind
 from tasks.machines.parallel import in_thread, run_on_hosts
 from tasks.machines.ssh.shell import close_all_connections, open_shell
-from tasks.operations.membership.checks import find_host
+lazy from tasks.operations.membership.checks import find_host
 
 
 class LogLine(ReportPart):

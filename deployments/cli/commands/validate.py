@@ -18,11 +18,11 @@ from tasks.base.output.errors import render_error
 from tasks.base.output.report import RenderOnly, Report
 from tasks.base.output.units import plural
 from tasks.data.snapshots.format.age_keys import load_encryption_keys
-from tasks.data.snapshots.format.signing import load_signing_key
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.machines.install.config import check_extra_settings, render_config_files
-from tasks.machines.pki.tls_files import check_tls_files
-from tasks.operations.monitoring.files import read_rule_file
+lazy from tasks.data.snapshots.format.signing import load_signing_key
+lazy from tasks.machines.pki.tls_files import check_tls_files
+lazy from tasks.operations.monitoring.files import read_rule_file
 
 
 class ValidationReport(Report):

@@ -23,10 +23,10 @@ from tasks.base.untrusted_input import (
     translate_parse_errors,
 )
 from tasks.machines.etcd.errors import is_auth_error
-from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.hosts.json_records import parse_json_object
-from tasks.machines.hosts.kinds import get_host_kind
-from tasks.machines.hosts.kinds.own_setup import ETCDCTL_CERT_NAME
+lazy from tasks.machines.hosts.facts import HostFacts
+lazy from tasks.machines.hosts.kinds import get_host_kind
+lazy from tasks.machines.hosts.kinds.own_setup import ETCDCTL_CERT_NAME
 
 
 class Alarm(NamedTuple):

@@ -13,8 +13,8 @@ from itertools import pairwise
 
 from tasks.base.config.snapshots import SnapshotSettings
 from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.data.snapshots.format.age_keys import find_decryption_keys
 from tasks.errors import InputError
+lazy from tasks.data.snapshots.format.age_keys import find_decryption_keys
 
 Recipients = tuple[str, ...]
 

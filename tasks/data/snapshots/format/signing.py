@@ -32,7 +32,7 @@ from tasks.base.local import state_dir
 from tasks.base.messages import Command, Message, Options
 from tasks.base.run import warn_once
 from tasks.errors import InputError, ManifestError
-from tasks.machines.pki.certificates import private_key_to_pem
+lazy from tasks.machines.pki.certificates import private_key_to_pem
 
 SIGNING_KEY_FILE = "snapshot-signing.key"
 

@@ -8,10 +8,10 @@ import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
-import tenacity
+lazy import tenacity
 
-from tasks.base.backoff import make_backoff
 from tasks.errors import StoreCorrupt, StoreUnavailable
+lazy from tasks.base.backoff import make_backoff
 
 _ATTEMPTS = 6
 _FIRST_WAIT_SECONDS = 0.5  # so all waits take about 16 s
