@@ -120,12 +120,11 @@ def test_ports_are_forwarded_or_the_refusal_is_named(
     with open_socket_via_host(host, sshd.address, sshd.port, 30) as stream:
         stream.shutdown(socket.SHUT_WR)
         assert stream.makefile("rb").read().startswith(b"SSH-2.0-")
-    with socket.create_server(("127.0.0.1", free_port())) as server:
-        destination = server.getsockname()
-        with ThreadPoolExecutor() as threads:
-            threads.submit(lambda: server.accept()[0].close())  # the tunnel's test of the port
-            with open_socket_via_host(host, *destination, 30):
-                server.accept()[0].close()
+    destination = ("127.0.0.1", free_port())
+    with socket.create_server(destination) as server, ThreadPoolExecutor() as threads:
+        threads.submit(lambda: server.accept()[0].close())  # the tunnel's test of the port
+        with open_socket_via_host(host, *destination, 30):
+            server.accept()[0].close()
     with pytest.raises(HostUnreachable, match="Connection refused"), open_socket_via_host(host, *destination, 30):
         pass
     strict_host = ssh_client.add_host(make_sshd("strict", options=("AllowTcpForwarding no",)))

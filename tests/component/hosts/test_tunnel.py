@@ -118,7 +118,7 @@ def test_a_stream_keeps_its_connection_open_until_it_ends(sshd: Sshd) -> None:
 
 def test_closing_a_tunnel_ends_a_stream_whose_destination_hangs(sshd: Sshd) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
-        with open_socket_via_host(sshd.host(), *server.getsockname(), 60) as stream:
+        with open_socket_via_host(sshd.host(), "127.0.0.1", server.getsockname()[1], 60) as stream:
             server.accept()[0].close()  # the tunnel's test of the port
             destination, _ = server.accept()
             destination.sendall(b"x")
