@@ -15,4 +15,4 @@ def test_only_a_member_with_a_process_gets_the_whole_timeout(monkeypatch: pytest
     monkeypatch.setattr(connect, "connect_member", connect_member)
     for host in CLUSTER.hosts[:2]:
         connect._query_member(host)
-    assert [call.args[1] for call in connect_member.call_args_list] == [REQUEST_TIMEOUT_SECONDS, 1.0]
+    assert [call.args[1] for call in connect_member.call_args_list] == [REQUEST_TIMEOUT_SECONDS, 0.25]
