@@ -25,7 +25,7 @@ from tasks.machines.ssh.compression import (
     compress_file_chunk,
     split_into_chunks,
 )
-from tasks.machines.ssh.scripts import as_owner_script, load_script, shell_assignments
+from tasks.machines.ssh.scripts import as_owner_script, load_script, shell_assignments, shell_function
 from tasks.machines.ssh.shell import ScriptOutput, Shell
 from tasks.machines.ssh.transfer import (
     CHECKSUM_FUNCTIONS,
@@ -127,21 +127,7 @@ flock -s 4 2>/dev/null || :
 [ "$p" -ef /proc/self/fd/4 ] || { echo "$p was replaced by another attempt" >&2; exit 74; }
 """
 
-# An earlier attempt may still be writing to the file that is removed here.
-_COPY_INPUT_SCRIPT = rf"""
-[ -d "$d" ] || (umask 022; mkdir -p -- "$d")
-rm -f -- "$p" "$f"
-{_OPEN_TEMPORARY_FILE_SCRIPT}
-if [ ! -f "$own_file" ]; then
-  dd bs=1M count="$size" iflag=count_bytes,fullblock status=none >&4
-elif is_root; then
-  read_file "$own_file" count="$size" >&4 2>/dev/null || :
-else  # where the file system can, cat shares the blocks instead of copying them
-  cat -- "$own_file" >&4 2>/dev/null || :
-  truncate -s "<$size" /proc/self/fd/4
-fi
-SHELL=/bin/sh split -b "$block" --filter="$print_checksum" -- "$p" || :
-"""
+_COPY_SIMILAR_DATA_SCRIPT = load_script(__file__, "copy_similar_data.sh")
 
 # The size says nothing if the file started as similar data, so a failure to decompress is reported on descriptor 3.
 _WRITE_RANGE_SCRIPT = r"""
@@ -200,7 +186,8 @@ class _Upload:
         size = self.destination.bytes
         values = shell_assignments(block=str(choose_block_bytes(size)), print_checksum=f"{CHECKSUM_FUNCTIONS}sum")
         values += shell_assignments(own_file=similar.own_file)
-        copy = as_owner_script(similar.owner_of, self.destination.shell_variables + values + _COPY_INPUT_SCRIPT)
+        values += shell_function("open_temporary_file", _OPEN_TEMPORARY_FILE_SCRIPT)
+        copy = as_owner_script(similar.owner_of, self.destination.shell_variables + values + _COPY_SIMILAR_DATA_SCRIPT)
         script = f"{self._list_codecs_script}echo ----\n(\n{similar.print_script}) </dev/null 2>/dev/null | {copy}"
         root_shell, what = Shell(self.shell.host, self.shell.guard), f"writing {self.destination.remote}"
         timeout = timeout_for_bytes(size // _LOCAL_COPY_SPEEDUP)

@@ -184,7 +184,8 @@ def test_a_voter_that_was_added_later_is_not_taken_for_one_left_behind(third_id:
     [
         ("runs emptied emptied", 200, 0, True),
         ("runs emptied emptied", 300, 0, False),
-        ("runs emptied emptied", 300, 30, True),
+        ("runs emptied emptied", 300, 30, False),
+        ("runs emptied emptied", 300, 40, True),
         ("runs runs emptied", 200, 0, True),
         ("runs runs emptied", 300, 0, False),
         ("runs runs stopped", 200, 0, False),
