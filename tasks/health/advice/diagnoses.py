@@ -195,7 +195,7 @@ _HOSTS = (
 _NETWORK = (
     Diagnosis(
         "member-copied",
-        "A member has a copy of another member's data directory, and runs, or the others have a quorum.",
+        "A member has a copy of another member's data directory, and runs, or the others have a quorum and agree.",
         "Stop it, and rebuild it with `replace-member` or `add-member`.",
         membership.advise_on_copied_members,
     ),

@@ -44,7 +44,8 @@ def advise_on_copied_members(evidence: Evidence) -> Advice | None:
         if state.facts[name].service.running:
             text = f"Stop etcd on {name}, which takes the connections of {original}"
             advice = advice.with_steps(NextStep("stop", text, members=(name,)))
-        if state.quorum and not evidence.needs_choice_of_data:
+        # No member can be rebuilt from others that disagree.
+        if state.quorum and not evidence.needs_choice_of_data and not evidence.data_difference:
             rebuild = run_step(f"Rebuild {name}; the copy stays on its host", join_command(state, name))
             advice = advice.with_steps(rebuild)
         if advice.steps:

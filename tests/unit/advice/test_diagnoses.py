@@ -407,6 +407,14 @@ def test_a_corrupt_alarm_is_not_cleared_if_a_later_comparison_has_found_a_differ
     assert diagnose(evidence).diagnosis == "data-differs"
 
 
+@pytest.mark.parametrize(("differs", "diagnosis"), [(False, "member-copied"), (True, "data-differs")])
+def test_a_stopped_copy_is_rebuilt_only_when_the_others_agree(*, differs: bool, diagnosis: str) -> None:
+    """replace-member refuses while they have different data."""
+    evidence = change_data_dirs("runs, runs, stopped", *({"ids": EtcdIds(id_, "c")} for id_ in ("a0", "a1", "a1")))
+    difference = DataDifference(Finding("error", "", "", "etcd-01")) if differs else None
+    assert diagnose(replace(evidence, data_difference=difference)).diagnosis == diagnosis
+
+
 def test_a_corrupt_alarm_is_not_healthy_because_of_a_learner_that_is_not_in_the_file() -> None:
     state = compare_during_alarm("runs, runs, runs", "", "aaa").state
     assert state.quorum
