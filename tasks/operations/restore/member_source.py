@@ -55,7 +55,7 @@ def _copy_idle_files(
 ) -> tuple[RestoreSource, SavedSnapshot] | None:
     """Copy the files of a member without a leader: it does not change them, and they can be compressed on its host.
 
-    That takes half as long as etcd's stream. The result is None unless the copy has what the member reports.
+    That is faster than etcd's stream. The result is None unless the copy has what the member reports.
     """
     cluster, data_dir = state.cluster, state.facts[member.name].data_dir
     if member.has_leader or not (data_dir.is_open and data_dir.has_wal):

@@ -167,7 +167,7 @@ def _count_used_bytes(content: _FileContent) -> int:
     """The size without the zeros at the end."""
     for offset in reversed(range(0, len(content), _WINDOW_BYTES)):
         window = content[offset : offset + _WINDOW_BYTES]
-        if window != bytes(len(window)):  # thirty times as fast as rstrip
+        if window != bytes(len(window)):  # rstrip would look at each byte by itself
             return offset + len(window.rstrip(b"\0"))
     return 0
 
