@@ -21,7 +21,7 @@ from tasks.base.config.values import (
 
 #: The newest release of each supported minor version. Change this line to use a new release: the default for new
 #: clusters, messages and the releases that tests run follow from it.
-NEWEST_ETCD_VERSIONS = {"3.5": "3.5.36", "3.6": "3.6.17", "3.7": "3.7.4"}
+NEWEST_ETCD_VERSIONS = {"3.5": "3.5.37", "3.6": "3.6.18", "3.7": "3.7.5"}
 
 #: The version of a new cluster whose file sets none. It is not 3.6, whose raft can keep a removed member as a voter
 #: (design.md#voters).
