@@ -55,11 +55,11 @@ ssh:                                    # how to log in; a host's own ssh sectio
     jump: {address: outer.example.com}  # a bastion before the bastion
 
 etcd:
-  version: 3.7.4                        # example; default: what the cluster runs, for a new one the newest 3.7
+  version: 3.7.5                        # example; default: what the cluster runs, for a new one the newest 3.7
   release:
     source: official                    # or an http(s) mirror, a directory, a tarball
     sha256:                             # example; default: the SHA256SUMS next to each tarball
-      3.7.4: 0a1b2c3d4e5f60718293a4b5c6d7e8f90a1b2c3d4e5f60718293a4b5c6d7e8f9
+      3.7.5: 0a1b2c3d4e5f60718293a4b5c6d7e8f90a1b2c3d4e5f60718293a4b5c6d7e8f9
     cache: ~/.cache/etcd-flows
   user: etcd
   install_dir: /opt/bin

@@ -34,7 +34,7 @@ from tests.support.existing_clusters.external_cluster import (
 )
 from tests.support.interruptions.injection import SSH_REFUSED, interrupt, wait_until_hosts_are_clean
 
-VERSION = "3.5.36"
+VERSION = NEWEST_ETCD_VERSIONS["3.5"]
 _PKI = "/etc/kubernetes/pki/etcd"
 
 

@@ -197,7 +197,7 @@ class EtcdSettings(ConfigSection):
         None,
         "etcd version: 3.5.x, 3.6.x or 3.7.x. Default: the version that the cluster runs; for a new cluster the newest "
         "3.7.",
-        "3.7.4",
+        DEFAULT_ETCD_VERSION,
     )
     release: ReleaseSource = config_section("Where the release comes from.", {"source": "/srv/etcd-releases"})
     user: SystemUser = config_field(

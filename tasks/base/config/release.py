@@ -95,7 +95,7 @@ class ReleaseSource(ConfigSection):
         "Pinned SHA-256 checksums of the tarballs, by VERSION, or by VERSION/ARCH for several architectures. With any "
         "pin, a version without one is refused. Default: the checksum file next to each tarball (SHA256SUMS, "
         "sha256sums.txt or TARBALL.sha256); pin them if you do not run the mirror yourself.",
-        {"3.7.4": "0a1b2c3d4e5f60718293a4b5c6d7e8f90a1b2c3d4e5f60718293a4b5c6d7e8f9"},
+        {DEFAULT_ETCD_VERSION: "0a1b2c3d4e5f60718293a4b5c6d7e8f90a1b2c3d4e5f60718293a4b5c6d7e8f9"},
     )
     cache: WorkerPath = config_field(
         _DEFAULT_CACHE,

@@ -2,8 +2,11 @@
 
 from dataclasses import replace
 
+from tasks.base.config.release import NEWEST_ETCD_VERSIONS
 from tasks.data.cluster.state import ClusterState
 from tests.support.members.member_facts import Condition, make_cluster_state
+
+NEWEST_3_5, NEWEST_3_6, NEWEST_3_7 = (NEWEST_ETCD_VERSIONS[minor] for minor in ("3.5", "3.6", "3.7"))
 
 
 def make_state_with_versions(

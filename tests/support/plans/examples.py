@@ -46,7 +46,7 @@ from tests.support.members.adoption_plans import make_etcdadm_hosts, plan_adopti
 from tests.support.members.bootstrap_plans import apply_bootstrap
 from tests.support.members.join_plans import plan_join_of
 from tests.support.members.member_facts import CLUSTER, make_cluster_state, make_cluster_views
-from tests.support.members.versions import make_state_with_versions
+from tests.support.members.versions import NEWEST_3_5, NEWEST_3_7, make_state_with_versions
 from tests.support.monitoring.plans import make_monitored_cluster
 from tests.support.monitoring.simulated_host import SimulatedMonitoringHost
 from tests.support.restore.restores import make_cluster, make_restore, make_state
@@ -101,7 +101,7 @@ def plan_example_destruction(*, delete_data: bool = False) -> Plan:
 
 def plan_example_upgrade() -> Plan:
     """Three members are upgraded from etcd 3.5 to 3.7; etcd-01 is the leader."""
-    return plan_upgrade(make_state_with_versions("3.7.4", "3.5.36", "3.5.36", "3.5.36"))
+    return plan_upgrade(make_state_with_versions(NEWEST_3_7, NEWEST_3_5, NEWEST_3_5, NEWEST_3_5))
 
 
 def plan_example_maintenance() -> Plan:

@@ -12,6 +12,7 @@ from tasks.health.checks.voters import assess_voters, voters_finding
 from tasks.health.observe import Observation
 from tasks.machines.etcd.raft_status import parse_raft_member_ids
 from tests.support.members.member_facts import CLUSTER, Condition, make_cluster_state
+from tests.support.members.versions import NEWEST_3_7
 from tests.support.ports import free_port
 
 STATE = make_cluster_state("runs", "runs", "runs")
@@ -63,10 +64,10 @@ def test_a_member_list_that_has_changed_between_the_readings_is_no_error() -> No
 @pytest.mark.parametrize(
     ("cluster", "version", "first_step", "command"),
     [
-        (CLUSTER, "3.6.17", 'Set `version: "3.7.4"`', "etcd-flows upgrade-cluster"),
+        (CLUSTER, "3.6.17", f'Set `version: "{NEWEST_3_7}"`', "etcd-flows upgrade-cluster"),
         (CLUSTER.with_version("3.7.4"), "3.6.17", "Upgrade etcd", "etcd-flows upgrade-cluster"),
         (CLUSTER, "3.7.4", "Restart the members", "etcd-flows maintain-cluster"),
-        (ENDPOINTS, "3.6.17", "Upgrade to etcd 3.7.4 with the tool", ""),
+        (ENDPOINTS, "3.6.17", f"Upgrade to etcd {NEWEST_3_7} with the tool", ""),
         (ENDPOINTS, "3.7.4", "Restart the members", ""),
     ],
 )

@@ -20,6 +20,7 @@ from tasks.machines.plans.model import Step
 from tasks.machines.timelines.record import TimelineSource, new_timeline
 from tests.support.config import etcd_specs as specs
 from tests.support.members.member_facts import make_too_old_error
+from tests.support.members.versions import NEWEST_3_7
 
 HOST = specs.make_host()
 
@@ -280,7 +281,7 @@ def test_new_data_may_be_written_by_the_newer_version_that_the_file_sets(
     assert isinstance(result, Step) == allowed
     if isinstance(result, Refused):
         if named == "3.7.3":
-            assert result.remedy == 'set `version: "3.7.4"` below `etcd` in the cluster file'
+            assert result.remedy == f'set `version: "{NEWEST_3_7}"` below `etcd` in the cluster file'
             return
         assert str(result.remedy).startswith("remove `version` below `etcd`")
         assert ("restore-keys" in str(result.remedy)) == (installed < named), "a newer snapshot asks for that version"

@@ -10,9 +10,10 @@ from tasks.machines.releases.etcd_versions import (
     parse_version,
     version_features,
 )
+from tests.support.members.versions import NEWEST_3_5, NEWEST_3_6, NEWEST_3_7
 
 
-def test_the_default_is_the_newest_3_6() -> None:
+def test_the_default_is_the_newest_3_7() -> None:
     assert NEWEST_ETCD_VERSIONS["3.7"] == DEFAULT_ETCD_VERSION
 
 
@@ -75,10 +76,10 @@ def test_only_supported_direct_upgrades_are_allowed(before: str, after: str, pro
     [
         ("3.5.9", "3.5.9", ()),
         ("3.5.9", "3.5.30", ("3.5.30",)),
-        ("3.5.9", "3.6.17", ("3.5.36", "3.6.17")),
+        ("3.5.9", "3.6.17", (NEWEST_3_5, "3.6.17")),
         ("3.5.40", "3.6.12", ("3.6.12",)),
-        ("3.5.9", "3.7.4", ("3.5.36", "3.6.17", "3.7.4")),
-        ("3.6.10", "3.7.4", ("3.6.17", "3.7.4")),
+        ("3.5.9", "3.7.4", (NEWEST_3_5, NEWEST_3_6, "3.7.4")),
+        ("3.6.10", "3.7.4", (NEWEST_3_6, "3.7.4")),
         ("3.7.1", "3.7.4", ("3.7.4",)),
     ],
 )
@@ -92,7 +93,7 @@ def test_the_upgrade_path_includes_the_required_intermediate_versions(
 def test_an_upgrade_to_a_version_that_may_not_start_is_refused(before: str) -> None:
     with pytest.raises(Refused, match=r"etcd 3\.7\.3: .*may fail to start") as excinfo:
         compute_upgrade_path(before, "3.7.3")
-    assert excinfo.value.remedy == 'set `version: "3.7.4"` below `etcd` in the cluster file'
+    assert excinfo.value.remedy == f'set `version: "{NEWEST_3_7}"` below `etcd` in the cluster file'
 
 
 @pytest.mark.parametrize(

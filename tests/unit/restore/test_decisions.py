@@ -21,6 +21,7 @@ from tasks.operations.restore.verification import (
     check_restored_cluster,
 )
 from tests.support.config import etcd_specs as specs
+from tests.support.members.versions import NEWEST_3_7
 from tests.support.restore.sources import make_cluster, make_restored_data, make_source
 
 # --- the bump ---------------------------------------------------------------------------------------------------------
@@ -78,7 +79,7 @@ def test_an_unsuitable_source_is_refused_with_the_override_that_accepts_it(
         assert f"--accept {consent}" in (reason.remedy or "")
         assert restore_source_errors(make_cluster(), source, "uuid-1", [consent]) == ()
     else:
-        assert reason.remedy == 'set `version: "3.7.4"` below `etcd` in the cluster file'
+        assert reason.remedy == f'set `version: "{NEWEST_3_7}"` below `etcd` in the cluster file'
 
 
 def test_a_suitable_source_is_accepted() -> None:

@@ -13,7 +13,7 @@ from tasks.machines.plans.phases import ClusterPhase
 from tasks.operations.upgrades.actions import RunDowngradeCommand
 from tasks.operations.upgrades.versions import version_change_path
 from tests.support.members.member_facts import CLUSTER
-from tests.support.members.versions import make_state_with_versions
+from tests.support.members.versions import NEWEST_3_5, NEWEST_3_6, NEWEST_3_7, make_state_with_versions
 from tests.support.plans.examples import plan_example_upgrade
 
 
@@ -21,11 +21,11 @@ from tests.support.plans.examples import plan_example_upgrade
     ("running", "target", "path"),
     [
         (["3.6.17"], "3.6.17", []),
-        (["3.5.9", "3.5.36"], "3.7.4", ["3.5.36", "3.6.17", "3.7.4"]),
-        (["3.5.36", "3.6.17"], "3.7.4", ["3.6.17", "3.7.4"]),
+        (["3.5.9", "3.5.36"], "3.7.4", [NEWEST_3_5, NEWEST_3_6, "3.7.4"]),
+        (["3.5.36", NEWEST_3_6], "3.7.4", [NEWEST_3_6, "3.7.4"]),
         (["3.6.17"], "3.6.12", ["3.6.12"]),
         (["3.7.4"], "3.6.12", ["3.6.12"]),
-        (["3.7.4"], "3.5.36", ["3.6.17", "3.5.36"]),
+        (["3.7.4"], "3.5.36", [NEWEST_3_6, "3.5.36"]),
         (["3.6.17", "3.7.4"], "3.6.17", ["3.6.17"]),
         (["3.6.17", "3.7.4"], "3.6.12", ["3.6.12"]),
         (["3.6.12", "3.7.4"], "3.5.36", ["3.6.12", "3.5.36"]),
@@ -51,8 +51,11 @@ def test_an_upgrade_is_rehearsed_and_then_passes_through_each_minor_version() ->
     plan = plan_example_upgrade()
     assert [(stage.title, task_names(stage)) for stage in plan.stages] == [
         ("", ["rehearse-upgrade"]),
-        ("from etcd 3.5.36 to 3.6.17", [*PREPARATION, "check-v2-keys", "record-voters", *RESTARTS, "await-format"]),
-        ("from etcd 3.6.17 to 3.7.4", [*PREPARATION, *RESTARTS, "await-format", "compare-members"]),
+        (
+            f"from etcd {NEWEST_3_5} to {NEWEST_3_6}",
+            [*PREPARATION, "check-v2-keys", "record-voters", *RESTARTS, "await-format"],
+        ),
+        (f"from etcd {NEWEST_3_6} to {NEWEST_3_7}", [*PREPARATION, *RESTARTS, "await-format", "compare-members"]),
     ]
     assert all(stage.on_failure and stage.plan_remaining for stage in plan.stages[1:])
     assert plan.stages[0].plan_remaining, "the cluster can change during a rehearsal"
@@ -83,7 +86,7 @@ def test_nothing_is_planned_if_all_members_have_the_version() -> None:
 
 def test_each_member_is_restarted_once_for_each_version_the_leader_last() -> None:
     _, *stages = plan_upgrade(make_state_with_versions("3.7.4", "3.5.36", "3.5.36", "3.5.36")).stages
-    for stage, previous_version in zip(stages, ["3.5.36", "3.6.17"], strict=True):
+    for stage, previous_version in zip(stages, ["3.5.36", NEWEST_3_6], strict=True):
         assert restarted_hosts(stage) == ["etcd-02", "etcd-03", "etcd-01"]
         first_undo_steps = [phase.undo[0].summary for phase in stage.phases if phase.undo]
         assert first_undo_steps == [f"use the programs of etcd {previous_version}"] * 2  # not the last one's
