@@ -1,13 +1,16 @@
 """Which changes of ``clients`` take access away, and what a cluster file may declare."""
 
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
+from tasks.base.config.hosts import ClientCertificate
 from tasks.base.config.load import ClusterFileError
 from tasks.data.clients.declared_users import CREATED_ROLE, UserChanges, diff_users
 from tasks.machines.etcd.users import AuthSetup, list_auth_requests
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text
+from tests.support.etcd.pki import write_certificates
 
 
 def diff(clients: str, current: AuthSetup) -> UserChanges:
@@ -53,6 +56,19 @@ def test_of_our_own_users_only_that_of_a_host_is_removed_without_a_confirmation(
     setup = diff("", AuthSetup()).target
     changes = diff("", replace(setup, users={**setup.users, user: frozenset({CREATED_ROLE, "root"})}))
     assert (changes.changed_users, changes.takes_access_from(user)) == ([user], takes_access)
+
+
+@pytest.mark.parametrize("roles", [None, frozenset[str](), frozenset({CREATED_ROLE, "root"})])
+def test_the_name_of_a_server_certificate_keeps_the_role_root_but_never_gets_it(
+    roles: frozenset[str] | None, tmp_path: Path
+) -> None:
+    cluster = load_cluster_text(f"{MINIMAL}clients: {{}}\n")
+    name = cluster.hosts[0].name
+    write_certificates(tmp_path, name)
+    files = ClientCertificate(ca=tmp_path / "ca.crt", cert=tmp_path / f"{name}.crt", key=tmp_path / f"{name}.key")
+    current = AuthSetup(users={} if roles is None else {name: roles})
+    changes = diff_users(replace(cluster, client_certificate=files), {}, current, lambda *_: "none")
+    assert changes.target.users.get(name) == roles
 
 
 def test_a_password_that_is_not_text_counts_as_unreadable(monkeypatch: pytest.MonkeyPatch) -> None:

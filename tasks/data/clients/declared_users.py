@@ -6,7 +6,6 @@ ours, and a restore keeps that record consistent with the users.
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
@@ -20,6 +19,7 @@ from tasks.machines.etcd.key_ranges import prefix_range_end
 from tasks.machines.etcd.users import MAX_PASSWORD_BYTES, READ, READ_WRITE, ROOT, AuthSetup, PasswordMatch, Permission
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.pki.certificates import certificate_common_name, parse_pem_certificates
+from tasks.machines.pki.client import read_client_cert_name
 from tasks.machines.pki.renewal import host_cert_path
 
 CREATED_ROLE = "etcd-flows/created"
@@ -52,9 +52,8 @@ def client_role(client: str) -> str:
 def declare_users(cluster: Cluster, facts: Mapping[str, HostFacts]) -> dict[str, DeclaredUser]:
     """Return all users by name: those of etcd-flows, and those of the clients."""
     users = {ROOT: _OWN_USER, OPERATOR_COMMON_NAME: _OWN_USER}
-    if cluster.client_certificate and cluster.client_certificate.cert:
-        with suppress(OSError):  # then no flow logs in with it
-            users |= dict.fromkeys(_read_common_names(cluster.client_certificate.cert.read_bytes()), _OWN_USER)
+    if configured_name := read_client_cert_name(cluster.client_certificate):
+        users[configured_name] = _OWN_USER
     for host in cluster.hosts:
         users |= declare_host_users(cluster, host, facts.get(host.name))
     if login := cluster.client_login:
@@ -76,7 +75,16 @@ def declare_host_users(cluster: Cluster, host: Host, facts: HostFacts | None) ->
     return users
 
 
-def _list_host_common_names(host: Host, facts: HostFacts | None, cert_name: str, suffix: str) -> list[str]:
+def list_server_names(cluster: Cluster, facts: Mapping[str, HostFacts]) -> set[str]:
+    """Return the common names of the members' server certificates. None of them newly gets the role root.
+
+    etcd's HTTP gateway logs in with that certificate, and passes some requests on without their client's identity.
+    """
+    names = {name for host in cluster.hosts for name in _list_host_common_names(host, facts.get(host.name), "server")}
+    return names - {ROOT}  # without it, etcd enables no authentication
+
+
+def _list_host_common_names(host: Host, facts: HostFacts | None, cert_name: str, suffix: str = "") -> list[str]:
     """The common name that a certificate gets from us, and its current one, which another tool may have set."""
     current_names = _read_common_names(facts.file(host_cert_path(host, cert_name)).content or b"") if facts else []
     return list(dict.fromkeys([build_common_name(host.name, suffix), *current_names]))
@@ -131,6 +139,7 @@ class UserChanges:
 
     Args:
         wrong_passwords: The existing users whose password has to change, and what they have now.
+        denied_admins: The declared users that don't get the role root: see :func:`list_server_names`.
     """
 
     declared: Mapping[str, DeclaredUser]
@@ -138,6 +147,7 @@ class UserChanges:
     current: AuthSetup
     target: AuthSetup
     wrong_passwords: Mapping[str, PasswordMatch]
+    denied_admins: Collection[str]
 
     @property
     def enables_auth(self) -> bool:
@@ -209,6 +219,12 @@ def diff_users(
         keeps_host_users: Whether to remove only the users of clients that have left the file, and none of a host.
     """
     declared = declare_users(cluster, facts)
+    denied_admins = sorted(
+        name
+        for name in declared.keys() & list_server_names(cluster, facts)
+        if ROOT in declared[name].roles - current.users.get(name, frozenset())
+    )
+    declared = {name: user for name, user in declared.items() if name not in denied_admins}
     passwords = read_passwords(declared)
     roles = {name: granted for name, granted in current.roles.items() if not name.startswith(_CLIENT_ROLE_PREFIX)}
     roles |= {client_role(name): _list_permissions(client) for name, client in (cluster.clients or {}).items()}
@@ -224,7 +240,7 @@ def diff_users(
             match = match_password(name, passwords.values.get(name))
             if match != ("same" if user.read_password else "none"):
                 wrong_passwords[name] = match
-    return UserChanges(declared, passwords, current, AuthSetup(True, users, roles), wrong_passwords)
+    return UserChanges(declared, passwords, current, AuthSetup(True, users, roles), wrong_passwords, denied_admins)
 
 
 def _list_kept_users(

@@ -5,10 +5,12 @@ Nothing is known about their hosts, and no remedy here is a command that needs t
 
 import socket
 import ssl
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from datetime import datetime
 from urllib.parse import urlsplit
 
+from cryptography import x509
 lazy import httpx
 
 from tasks.base.config.cluster import Cluster, MemberEndpoint
@@ -87,21 +89,38 @@ def read_endpoint_cert_expiries(endpoint: MemberEndpoint) -> dict[str, datetime]
     """
     if endpoint.certificate is None:
         return {}
+    certificates = {"server": read_served_certificate(endpoint)}
+    if endpoint.certificate.cert:
+        with _translate_certificate_errors(endpoint):
+            certificates["client"] = parse_pem_certificates(endpoint.certificate.cert.read_bytes())[0]
+    return {name: certificate.not_valid_after_utc for name, certificate in certificates.items()}
+
+
+def read_served_certificate(endpoint: MemberEndpoint) -> x509.Certificate:
+    """The certificate that a member shows on its client port; it is not verified.
+
+    Raises:
+        PkiError: It can't be read.
+    """
     context, parts = _create_tls_context(endpoint), urlsplit(endpoint.client_url)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # to see a certificate that has expired, too
+    server_name = endpoint.certificate.server_name if endpoint.certificate else None
+    with (
+        _translate_certificate_errors(endpoint),
+        socket.create_connection((parts.hostname, parts.port), _TIMEOUT_SECONDS) as raw,
+        context.wrap_socket(raw, server_hostname=server_name or parts.hostname) as wrapped,
+    ):
+        return parse_der_certificate(wrapped.getpeercert(binary_form=True) or b"")
+
+
+@contextmanager
+def _translate_certificate_errors(endpoint: MemberEndpoint) -> Iterator[None]:
     try:
-        with (
-            socket.create_connection((parts.hostname, parts.port), _TIMEOUT_SECONDS) as raw,
-            context.wrap_socket(raw, server_hostname=endpoint.certificate.server_name or parts.hostname) as wrapped,
-        ):
-            certificates = {"server": parse_der_certificate(wrapped.getpeercert(binary_form=True) or b"")}
-        if endpoint.certificate.cert:
-            certificates["client"] = parse_pem_certificates(endpoint.certificate.cert.read_bytes())[0]
+        yield
     except (OSError, ValueError) as error:
         raise PkiError(
             f"its certificate can't be read: {error}", host=endpoint.name, remedy=_CERTIFICATE_REMEDY
         ) from error
-    return {name: certificate.not_valid_after_utc for name, certificate in certificates.items()}
 
 
 def _create_tls_context(endpoint: MemberEndpoint) -> ssl.SSLContext:

@@ -9,6 +9,7 @@ from tasks.base.config.etcd import OPERATOR_COMMON_NAME, admin_common_names
 from tasks.base.messages import Command, Message, Wording, join_messages
 from tasks.base.next_steps import NextStep
 from tasks.errors import AccessDenied, CommandFailed, CommandTimeout, EtcdFlowsError, HostError, RequestTooLarge
+lazy from tasks.machines.pki.client import may_be_server_certificate
 
 #: Errors for requests above etcd's limit, and above that of its gRPC server, 512 KiB higher (grpcOverheadBytes). Our
 #: own limit for answers is reported with a capital R.
@@ -90,6 +91,12 @@ _OLD_TOKEN = re.compile("(etcdserver|auth): (invalid auth token|revision (of aut
 ADD_LOGIN_REMEDY = (
     "add a user with the role root to the cluster file: `client_login: {user: root, password: env:ETCDCTL_PASSWORD}`"
 )
+#: Why the common name of a member's server certificate must not have the role root (etcd's commit 19397a8b9e).
+SERVER_NAME_RISK = "etcd's HTTP gateway can run other clients' requests as that user"
+#: The remedy for a server's certificate as the login to a cluster that etcd-flows manages.
+OWN_CERTIFICATE_REMEDY = (
+    "remove client_certificate from the cluster file, and run etcd-flows on a machine that has the CA's key"
+)
 
 
 def _access_error(message: str, response: str, host: str | None) -> AccessDenied:
@@ -133,17 +140,19 @@ def list_auth_steps(members: tuple[str, ...] = ()) -> list[NextStep]:
     if cluster and cluster.client_login:
         grant = shlex.join(["etcdctl", "user", "grant-role", cluster.client_login.user, "root"])
         return [NextStep("fix", f"as etcd's user root, run: {grant}", members=members)]
+    is_server = bool(cluster and cluster.client_certificate and may_be_server_certificate(cluster.client_certificate))
     if cluster and cluster.is_externally_managed:
-        text = (
-            "etcd's authentication is enabled: give the role root to the user with the common name of the client "
-            f"certificate, or {ADD_LOGIN_REMEDY}"
-        )
-        return [NextStep("fix", text, members=members)]
+        remedy = ADD_LOGIN_REMEDY
+        if not is_server and not cluster.hosts:  # on a host, etcdctl has the member's server certificate
+            remedy = f"give the role root to the user with the common name of the client certificate, or {remedy}"
+        return [NextStep("fix", f"etcd's authentication is enabled: {remedy}", members=members)]
     users = shlex.join(admin_common_names(host.name for host in cluster.hosts)) if cluster else OPERATOR_COMMON_NAME
     add = f'for user in {users}; do etcdctl user add "$user" --no-password; etcdctl user grant-role "$user" root; done'
     settings = Command("client-certificate", "root", "--days", "1")
+    replace_login = f"; then {OWN_CERTIFICATE_REMEDY}" if is_server else ""
     texts = (
-        f"etcd's authentication is enabled: create users with the role root for these certificates: `{add}`",
+        "etcd's authentication is enabled: create users with the role root for these certificates: "
+        f"`{add}`{replace_login}",
         Message("Without root's password, run that with the settings that ", settings.in_backticks, " prints"),
     )
     return [NextStep("fix", text, members=members) for text in texts]

@@ -5,6 +5,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
@@ -19,6 +20,9 @@ from tasks.errors import EtcdFlowsError, PkiError, Refused
 from tasks.machines.pki.authority import CertificateAuthority, load_ca
 from tasks.machines.pki.certificates import (
     CertificateSpec,
+    certificate_common_name,
+    certificate_sans,
+    certificate_usages,
     describe_certificate,
     format_utc_minute,
     is_expiring_soon,
@@ -137,8 +141,10 @@ def get_operator_client_files(cluster: Cluster) -> ClientCertificate:
 
     Otherwise the existing files are returned: members can still be reached over SSH. If the cluster file has a client
     certificate, that is returned; once it has expired, that of a member of another tool, if SSH leads to one.
+    But ``clients`` gives a server's certificate no role, so there the operator's comes first, if this machine has it.
     """
-    if configured := cluster.client_certificate:
+    configured = cluster.client_certificate
+    if configured and not (cluster.clients is not None and may_be_server_certificate(configured)):
         expiry = read_client_cert_expiry(configured)
         if expiry and expiry <= datetime.now(UTC) and _can_use_member_key_pair(cluster):
             return replace_with_member_key_pair(cluster, configured)
@@ -150,7 +156,14 @@ def get_operator_client_files(cluster: Cluster) -> ClientCertificate:
     except EtcdFlowsError as error:
         emit("warning", Message("the operator's client certificate could not be renewed: ", error.message))
     files = client_cert_paths(cluster.pki)
-    return ClientCertificate(ca=files.ca, cert=files.cert, key=files.key)
+    operator = ClientCertificate(ca=files.ca, cert=files.cert, key=files.key)
+    return configured if configured and read_client_cert_expiry(operator) is None else operator
+
+
+def may_be_server_certificate(files: ClientCertificate) -> bool:
+    """Whether a member could serve with this client certificate; false if it can't be read."""
+    chain = _read_chain(files)
+    return bool(chain and "server" in certificate_usages(chain[0]) and certificate_sans(chain[0]))
 
 
 def check_client_cert_not_expired(files: ClientCertificate | None, host: str | None = None) -> None:
@@ -185,10 +198,17 @@ def _can_use_member_key_pair(cluster: Cluster) -> bool:
 
 def read_client_cert_expiry(files: ClientCertificate | None) -> datetime | None:
     """Read when a client certificate expires; None if there is none, or if it can't be read."""
-    if files is None or files.cert is None:
-        return None
+    return min((certificate.not_valid_after_utc for certificate in _read_chain(files)), default=None)
+
+
+def read_client_cert_name(files: ClientCertificate | None) -> str:
+    """Read the common name of a client certificate; empty if there is none, or if it can't be read."""
+    chain = _read_chain(files)
+    return certificate_common_name(chain[0]) if chain else ""
+
+
+def _read_chain(files: ClientCertificate | None) -> tuple[x509.Certificate, ...]:
     try:
-        chain = parse_pem_certificates(files.cert.read_bytes())
+        return parse_pem_certificates(files.cert.read_bytes()) if files and files.cert else ()
     except OSError, ValueError:
-        return None
-    return min(certificate.not_valid_after_utc for certificate in chain)
+        return ()

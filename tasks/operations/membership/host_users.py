@@ -4,7 +4,7 @@ import shlex
 from dataclasses import dataclass
 
 from tasks.base.config.cluster import Host
-from tasks.data.clients.declared_users import CREATED_ROLE, client_role, declare_host_users
+from tasks.data.clients.declared_users import CREATED_ROLE, client_role, declare_host_users, list_server_names
 from tasks.data.clients.live_users import is_auth_enabled
 from tasks.machines.etcd.etcdctl import etcdctl_function, shell_for_running_member
 from tasks.machines.etcd.users import ROOT
@@ -31,7 +31,10 @@ def add_host_users(join: MemberJoin) -> Phase:
     cluster, steps = join.state.cluster, list[Step]()
     uses_certificates = cluster.clients is not None or not (cluster.client_login or cluster.is_externally_managed)
     if is_auth_enabled(join.state) and uses_certificates:
+        server_names = list_server_names(cluster, {**join.state.facts, join.host.name: join.facts})
         for name, user in declare_host_users(cluster, join.host, join.facts).items():
+            if name in server_names:
+                continue
             action = AddAdminUser(name, client_role(user.client) if user.client else "")
             steps.append(Step(join.via, f"user-{name}", f"create the user {name}, unless it exists", action))
     return host_phase("update-users", f"create etcd's users for {join.host.name}", steps)

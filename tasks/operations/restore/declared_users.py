@@ -18,7 +18,7 @@ from tasks.machines.etcd.users import AuthSetup, PasswordMatch, Permission
 from tasks.operations.restore.auth import PreviousAuth
 from tasks.operations.restore.login import has_password, hash_password
 from tasks.operations.restore.source import RestoreSource
-from tasks.operations.shared_steps.users import describe_locked_out_certificates
+from tasks.operations.shared_steps.users import describe_denied_admin, describe_locked_out_certificates
 
 
 class RestoredUsers(NamedTuple):
@@ -91,6 +91,7 @@ def _list_notes(changes: UserChanges) -> Iterator[Wording]:
         yield "authentication is off in this data, and the restore enables it: only those in `clients` will have access"
     elif names := changes.changed_users:
         yield f"these users are restored as `clients` has them, and not as they were: {', '.join(names)}"
+    yield from map(describe_denied_admin, changes.denied_admins)
     if names := changes.foreign_users:
         yield f"these users are not in `clients`, and are restored as they were: {', '.join(names)}"
     for name, error in changes.passwords.errors.items():

@@ -17,7 +17,9 @@ from tasks.data.clients.live_users import apply_user_changes, read_user_changes
 from tasks.data.cluster.state import ClusterState
 from tasks.errors import EtcdFlowsError, Refused, raise_if_errors
 from tasks.machines.etcd.connect import connect_to_members
+from tasks.machines.etcd.errors import OWN_CERTIFICATE_REMEDY, SERVER_NAME_RISK
 from tasks.machines.etcd.users import AuthSetup
+from tasks.machines.pki.client import get_operator_client_files, read_client_cert_name
 from tasks.machines.plans.model import Phase, RunContext, Step
 from tasks.machines.plans.phases import ClusterPhase
 lazy from tasks.machines.etcd.client import EtcdClient
@@ -50,13 +52,14 @@ def inspect_users(state: ClusterState) -> UserPlan:
 
     Raises:
         InputError: A password that has to be set can't be read.
+        Refused: etcd-flows would lose its own access.
     """
     cluster = state.cluster
     if cluster.clients is None:
         return NO_USER_CHANGES
     if not state.current_timeline_number:  # a new cluster has no clients yet
         changes = diff_users(cluster, state.facts, AuthSetup(), lambda _user, _password: "none")
-        _check_passwords_readable(changes)
+        _check_applicable(cluster, changes)
         return UserPlan(tuple(list_user_steps(cluster, changes)))
     if state.quorum is None:
         return UserPlan((_COMPARE_STEP,), notes=("etcd's users are compared with `clients` when it has a quorum",))
@@ -65,7 +68,7 @@ def inspect_users(state: ClusterState) -> UserPlan:
             changes = members.call_with_failover(partial(read_user_changes, cluster, state.facts))
     except EtcdFlowsError as error:
         return UserPlan((_COMPARE_STEP,), notes=(Message("etcd's users can't be read now: ", error.message),))
-    _check_passwords_readable(changes)
+    _check_applicable(cluster, changes)
     notes = list(_list_notes(changes))
     if changes.enables_auth:
         notes[:0] = describe_locked_out_certificates(cluster, changes, read_issued_certificates(cluster))
@@ -84,7 +87,7 @@ def _converge_users(state: ClusterState, users: UserPlan, context: RunContext) -
 
     def converge(client: EtcdClient) -> None:
         changes = read_user_changes(cluster, state.facts, client)
-        _check_passwords_readable(changes)
+        _check_applicable(cluster, changes)
         if new_lockouts := [step for step in _list_lockouts(cluster, changes) if step.name not in allowed_steps]:
             raise Refused(
                 f"clients may lose access by a step that the plan did not show: {new_lockouts[0].summary}",
@@ -97,7 +100,16 @@ def _converge_users(state: ClusterState, users: UserPlan, context: RunContext) -
         members.call_with_failover(converge)
 
 
-def _check_passwords_readable(changes: UserChanges) -> None:
+def _check_applicable(cluster: Cluster, changes: UserChanges) -> None:
+    if changes.denied_admins:
+        login = cluster.client_login
+        name = login.user if login else read_client_cert_name(get_operator_client_files(cluster))
+        if name in changes.denied_admins:
+            raise Refused(
+                f"etcd-flows would lose its access: {describe_denied_admin(name)}",
+                state="etcd's users were not changed",
+                remedy="name another user in client_login" if login else OWN_CERTIFICATE_REMEDY,
+            )
     errors = changes.passwords.errors
     raise_if_errors([errors[name] for name in errors if changes.enables_auth or name not in changes.current.users])
 
@@ -135,7 +147,13 @@ def _describe_user_change(cluster: Cluster, changes: UserChanges, name: str) -> 
     return Step("", f"user-{name}", f"{action} the user {name}: {access}{login}", why=why)
 
 
+def describe_denied_admin(name: str) -> str:
+    """Say why a declared user does not get the role root."""
+    return f"{name} does not get the role root: a member's server certificate has this name, and {SERVER_NAME_RISK}"
+
+
 def _list_notes(changes: UserChanges) -> Iterator[Wording]:
+    yield from map(describe_denied_admin, changes.denied_admins)
     for name, error in changes.passwords.errors.items():
         yield Message(f"the password of {name} was not compared: ", error.message)
     if names := changes.foreign_users:
