@@ -216,7 +216,7 @@ monitoring:                             # example; default: none, metrics on loo
     retention_time: 30d
     retention_size: 20GiB               # example; default: no limit
   alertmanager:
-    version: 0.33.1
+    version: 0.35.1
     release: {source: official}
     port: 9093
     external_url: https://alerts.example.com/        # example
@@ -224,7 +224,7 @@ monitoring:                             # example; default: none, metrics on loo
     group_interval: 5m
     repeat_interval: 4h
   node_exporter:                        # exports the flows' metrics: backups, drills, restores
-    version: 1.11.1
+    version: 1.13.1
     release: {source: official}
     port: 9100
   grafana:                              # or false, if you have your own

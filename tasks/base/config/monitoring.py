@@ -174,9 +174,7 @@ class PrometheusSettings(ConfigSection):
 class AlertmanagerSettings(ConfigSection):
     """Alertmanager."""
 
-    version: ProgramVersion = config_field(
-        "0.33.1", "Version, 0.27 or newer. Default: the newest tested one.", "0.33.1"
-    )
+    version: ProgramVersion = config_field("0.35.1", "Version, 0.27 or newer. Default: the newest known one.", "0.35.1")
     release: ReleaseSource = config_section("Where the release comes from.", _RELEASE_EXAMPLE)
     port: Port = config_field(9093, "Its port. Default: 9093, Alertmanager's own.", 19093)
     external_url: WebhookUrl | None = _external_url_field("Alertmanager", "https://alerts.example.com/")
@@ -199,7 +197,7 @@ class AlertmanagerSettings(ConfigSection):
 class NodeExporterSettings(ConfigSection):
     """node_exporter on the monitoring host; exports what the flows know about backups, drills and restores."""
 
-    version: ProgramVersion = config_field("1.11.1", "Version. Default: the newest tested one.", "1.11.1")
+    version: ProgramVersion = config_field("1.13.1", "Version. Default: the newest known one.", "1.13.1")
     release: ReleaseSource = config_section("Where the release comes from.", _RELEASE_EXAMPLE)
     port: Port = config_field(9100, "Its port, on loopback. Default: 9100, node_exporter's own.", 19100)
 
