@@ -11,14 +11,15 @@ from io import BytesIO
 from pathlib import Path
 
 from deployments.cli.output import print_message
+from tasks.base.config.etcd_defects import list_defects
 from tasks.base.config.release import DEFAULT_ETCD_VERSION, RELEASES_VARIABLE, ReleaseSpec, default_release_source
 from tasks.errors import ReleaseError
 from tasks.machines.releases.debian_packages import unpack_debian_packages
 from tasks.machines.releases.etcd_tools import ETCD_PRODUCT, fetch_etcd_release, worker_arch
-from tasks.machines.releases.etcd_versions import ETCD_BINARIES, is_current_version
+from tasks.machines.releases.etcd_versions import ETCD_BINARIES, NEWEST_ETCD_VERSIONS, minor_version_of
 from tasks.machines.releases.sources import download_release_file, list_release_sources
 
-#: The packages of earlier releases of Debian have an etcd with known defects.
+#: The packages of earlier releases of Debian have an etcd that can corrupt its data.
 _DEBIAN_SUITE = "forky"
 _DEBIAN_PACKAGES = ("etcd-server", "etcd-client")
 _PACKED_SOURCE = "./release"  # relative to the demo's directory
@@ -88,9 +89,10 @@ def _read_current_version(directory: Path) -> str | None:
         return None
     result = subprocess.run([directory / "etcd", "--version"], capture_output=True, text=True, check=False)  # noqa: S603
     version_match = re.match(r"etcd Version: (\d+\.\d+\.\d+)$", result.stdout, re.MULTILINE)
-    if version_match is None or not is_current_version(version_match[1]):
+    if version_match is None or minor_version_of(version := version_match[1]) not in NEWEST_ETCD_VERSIONS:
         return None
-    return version_match[1]
+    # Packages are always some releases behind, and the demo has neither power cuts nor clients with permissions.
+    return None if any(defect.kind == "corruption" for defect in list_defects(version)) else version
 
 
 def _pack_release(directory: Path, version: str, target: Path) -> None:

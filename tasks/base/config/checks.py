@@ -9,6 +9,7 @@ from typing import Literal
 from tasks.base.config.client_checks import report_client_problems
 from tasks.base.config.cluster import Host
 from tasks.base.config.encryption import ENCRYPTION_CHOICE_REMEDY
+from tasks.base.config.etcd_defects import describe_defects
 from tasks.base.config.host_checks import ConfigCheckContext, report_host_problems
 from tasks.base.config.hosts import SshSection
 from tasks.base.config.monitoring import AlertReceiver, MonitoringSettings
@@ -194,10 +195,10 @@ def _report_etcd_problems(context: ConfigCheckContext) -> None:
 
 
 def _report_version_problems(context: ConfigCheckContext) -> None:
-    """Report releases with known bugs (etcd docs, upgrade and security notes; etcd #20650, CVE-2026-33413)."""
+    """Report a release that has known defects, or can't be installed or started with these settings."""
     release, path = context.cluster.release, ("etcd", "version")
     numbers, _, pre_release = release.version.partition("-")
-    _, minor, patch = (int(part) for part in numbers.split("."))
+    minor = int(numbers.split(".")[1])
     if release.pins and release.version_set and release.version not in (pin.split("/")[0] for pin in release.pins):
         context.add_problem(
             ("etcd", "release", "sha256"),
@@ -207,17 +208,8 @@ def _report_version_problems(context: ConfigCheckContext) -> None:
         )
     if pre_release:
         context.add_problem(path, "a pre-release, not meant for production", None, "warning")
-    newest_hint = f"use the newest: `{NEWEST_ETCD_VERSIONS[f'3.{minor}']}`"
-    first_safe_patch, first_secure_patch = {5: (23, 28), 6: (5, 9)}.get(minor, (0, 0))
-    if patch < first_safe_patch:
-        message = f"releases before 3.{minor}.{first_safe_patch} can corrupt data while defragmenting"
-        context.add_problem(path, message, newest_hint, "warning")
-    elif patch < first_secure_patch:
-        message = (
-            f"releases before 3.{minor}.{first_secure_patch} let clients exceed their permissions if etcd's "
-            "authentication is on"
-        )
-        context.add_problem(path, message, newest_hint, "warning")
+    elif defects := describe_defects(release.version):
+        context.add_problem(path, defects, f"use the newest: `{NEWEST_ETCD_VERSIONS[f'3.{minor}']}`", "warning")
     for name in context.cluster.etcd.extra:
         if release.version_set and minor >= 7 and name.startswith("ETCD_EXPERIMENTAL_"):
             message = "etcd 3.7 has no experimental settings and would not start"

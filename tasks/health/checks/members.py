@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from statistics import mode
 
 from tasks.base.config.cluster import Cluster, Host, MemberEndpoint
+from tasks.base.config.etcd_defects import describe_defects
 from tasks.base.findings import Finding, FindingLevel
 from tasks.base.messages import Command
 from tasks.base.output.promises import SERVES, SURVIVES
@@ -27,7 +28,6 @@ from tasks.machines.releases.etcd_versions import (
     is_older_than_supported,
     minor_version_of,
     parse_version,
-    version_features,
 )
 
 #: Entries that the leader keeps for slow followers; a follower that is further behind needs a complete snapshot
@@ -101,9 +101,9 @@ def _version_finding(cluster: Cluster, views: Mapping[str, ClusterView]) -> Find
             f"{', '.join(NEWEST_ETCD_VERSIONS)}"
         )
         return Finding.warning(text, "upgrade etcd-flows, or use another tool for this cluster")
-    if known_bugs := version_features(versions[0]).known_bugs:
+    if defects := describe_defects(versions[0]):
         remedy = remedies.upgrade_to(cluster, NEWEST_ETCD_VERSIONS[minor_version_of(versions[0])])
-        return Finding.warning(f"etcd {versions[0]}: {known_bugs[0]}", remedy)
+        return Finding.warning(f"etcd {versions[0]}: {defects}", remedy)
     expected = versions[-1] if cluster.is_externally_managed else cluster.release.version
     if versions == [expected]:
         return Finding.ok(f"all members run {expected}")

@@ -18,7 +18,6 @@ __all__ = [
     "compute_upgrade_path",
     "describe_old_version",
     "direct_upgrade_error",
-    "is_current_version",
     "is_older_than_supported",
     "minor_version_of",
     "parse_version",
@@ -59,7 +58,6 @@ class VersionFeatures:
     etcdctl_api: bool  # whether etcdctl still accepts ``ETCDCTL_API``; newer ones warn that it is unknown
     # Whether progress responses of a watch on some keys are reliable (etcd-io/etcd#15220, #17566).
     watch_progress: bool
-    known_bugs: tuple[str, ...]  # known bugs of this version, worst first; empty if there are none
 
     @property
     def defrag_threshold_setting(self) -> str:
@@ -82,9 +80,6 @@ _FEATURES: dict[str, VersionRange] = {
     "watch_progress": VersionRange((3, 5, 13)),
 }
 
-_DEFRAGMENTATION_BUG = (
-    "data may be corrupted when a defragmentation and a snapshot from the leader coincide (etcd-io/etcd#20650)"
-)
 _UPGRADE_RESTRICTIONS: tuple[tuple[VersionRange, str], ...] = (
     (
         VersionRange((3, 5, 0), (3, 5, 32)),
@@ -98,19 +93,6 @@ _UPGRADE_RESTRICTIONS: tuple[tuple[VersionRange, str], ...] = (
 #: These panic on entries of etcd 3.5, which stay in the log of a quiet cluster for weeks; 3.7.4 skips them
 #: (design.md#upgrade-path).
 _PANICS_ON_OLD_ENTRIES = VersionRange((3, 7, 0), (3, 7, 4))
-_PERMISSION_BUG = "some calls can be made without the permission they need (CVE-2026-33413, CVE-2026-33343)"
-#: Known problems of versions, with their sources.
-_KNOWN_BUGS: tuple[tuple[VersionRange, str], ...] = (
-    (
-        VersionRange((3, 5, 0), (3, 5, 3)),
-        "data may become inconsistent between members after a crash under load (etcd-io/etcd#13766)",
-    ),
-    (VersionRange((3, 5, 0), (3, 5, 23)), _DEFRAGMENTATION_BUG),
-    (VersionRange((3, 6, 0), (3, 6, 5)), _DEFRAGMENTATION_BUG),
-    (VersionRange((3, 5, 0), (3, 5, 28)), _PERMISSION_BUG),
-    (VersionRange((3, 6, 0), (3, 6, 9)), _PERMISSION_BUG),
-    *_UPGRADE_RESTRICTIONS,
-)
 
 
 def parse_version(text: str) -> VersionTuple:
@@ -149,14 +131,6 @@ def describe_old_version(version: str) -> tuple[str, str]:
         f"save a snapshot with `etcdctl snapshot save`; then upgrade etcd to {oldest} with the tool that has set it "
         f"up, one minor version at a time: https://etcd.io/docs/v{oldest}/upgrades/",
     )
-
-
-def is_current_version(version: str) -> bool:
-    """Whether a version is supported and has no known defect; it may need a patch release before an upgrade."""
-    if minor_version_of(version) not in NEWEST_ETCD_VERSIONS:
-        return False
-    restrictions = {note for _, note in _UPGRADE_RESTRICTIONS}
-    return set(version_features(version).known_bugs) <= restrictions
 
 
 def rebuilds_voters_at_start(version: str) -> bool:
@@ -226,6 +200,5 @@ def version_features(version: str) -> VersionFeatures:
     return VersionFeatures(
         version=version.removeprefix("v"),
         corruption_checks=tuple((name, value) for versions, name, value in _CORRUPTION_CHECKS if number in versions),
-        known_bugs=tuple(note for versions, note in _KNOWN_BUGS if number in versions),
         **{name: number in versions for name, versions in _FEATURES.items()},
     )

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 
 from tasks.base.config.cluster import Cluster
+from tasks.base.config.etcd_defects import describe_defects
 from tasks.base.messages import Command, Message, Wording
 from tasks.data.cluster.state import ClusterState
 from tasks.errors import Refused, raise_if_errors
@@ -23,7 +24,6 @@ from tasks.machines.install.binaries import (
 from tasks.machines.pki.authority import CertificateAuthority
 from tasks.machines.pki.plan import PkiPlan, plan_certificates
 from tasks.machines.plans.model import Phase, Step
-from tasks.machines.releases.etcd_versions import version_features
 from tasks.machines.timelines import rules
 from tasks.machines.timelines.host_timelines import find_prepared_data_dir, get_data_dir_timeline
 from tasks.operations.shared_steps.first_timeline import ClusterIdentity, plan_data_dir_assignment
@@ -158,7 +158,8 @@ def _version_notes(cluster: Cluster, facts: Mapping[str, HostFacts]) -> Iterator
     """Notes on members that keep another version; for a new cluster, on known bugs of its version."""
     version = cluster.release.version
     if not any(host_facts.data_dir.kind == "etcd" for host_facts in facts.values()):
-        yield from (f"etcd {version}: {bug}" for bug in version_features(version).known_bugs)
+        if defects := describe_defects(version):
+            yield f"etcd {version}: {defects}"
         return
     kept_versions = []
     for host in cluster.hosts:

@@ -11,6 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from tasks.base.config.cluster import Cluster, Host
+from tasks.base.config.etcd_defects import describe_defects
 from tasks.base.config.release import DEFAULT_ETCD_VERSION
 from tasks.base.messages import Command
 from tasks.data.cluster.quorum import Quorum
@@ -27,7 +28,6 @@ from tasks.machines.releases.etcd_versions import (
     compute_upgrade_path,
     minor_version_of,
     parse_version,
-    version_features,
 )
 from tasks.operations.shared_steps.rolling import restart_downtime_notes
 
@@ -173,5 +173,6 @@ def upgrade_notes(changes: Sequence[VersionChange]) -> list[str]:
     notes = [f"the members are restarted once for each version: {' -> '.join(versions)}"]
     notes += restart_downtime_notes(changes[0].quorum)
     for version in (versions[0], versions[-1]):
-        notes += [f"etcd {version}: {bug}" for bug in version_features(version).known_bugs]
+        if defects := describe_defects(version):
+            notes.append(f"etcd {version}: {defects}")
     return notes

@@ -19,12 +19,13 @@ from tasks.machines.etcd.health import MemberMetrics
 from tasks.machines.etcd.members import ClusterView, MemberListEntry, MemberStatus
 from tests.support.config import etcd_specs as specs
 from tests.support.members.verdicts import make_result, make_verdict, member_health_findings, observe_members
+from tests.support.members.versions import NEWEST_3_5, NEWEST_3_6
 
 MIB = 1 << 20
 #: The hosts have the names of the endpoints, so that the findings can be compared.
 HOSTS = tuple(specs.make_host(f"10.0.0.1{number}:2379", f"10.0.0.1{number}") for number in (1, 2, 3))
-MANAGED = specs.make_cluster(*HOSTS)
-EXISTING = specs.make_cluster(*HOSTS, existing="etcd.service")
+MANAGED = specs.make_cluster(*HOSTS, version=NEWEST_3_6)
+EXISTING = specs.make_cluster(*HOSTS, existing="etcd.service", version=NEWEST_3_6)
 ENDPOINTS = replace(MANAGED, hosts=(), endpoints=tuple(MemberEndpoint(host.client_url, None, "") for host in HOSTS))
 FIRST, SECOND, THIRD, FOURTH = (
     MemberListEntry(
@@ -32,7 +33,7 @@ FIRST, SECOND, THIRD, FOURTH = (
     )
     for number in (1, 2, 3, 4)
 )
-STATUS = MemberStatus("", "", "", "a1", "c", "3.6.16", 100 * MIB, 90 * MIB, 1000 * MIB, 9000, 9000, 1, False, 1, ())
+STATUS = MemberStatus("", "", "", "a1", "c", NEWEST_3_6, 100 * MIB, 90 * MIB, 1000 * MIB, 9000, 9000, 1, False, 1, ())
 
 
 @dataclass(frozen=True)
@@ -114,8 +115,8 @@ CASES = {
     ),
     "lag": (Responses(first_status={"raft_applied": 1}), ["warning raft: 8999 entries behind"]),
     "two versions": (
-        Responses(first_status={"version": "3.5.36"}),
-        ["warning version: running 3.5.36, 3.6.16; expected 3.6.16"],
+        Responses(first_status={"version": NEWEST_3_5}),
+        [f"warning version: running {NEWEST_3_5}, {NEWEST_3_6}; expected {NEWEST_3_6}"],
     ),
     "a known bug": (Responses(first_status={"version": "3.5.9"}), ["warning version: etcd 3.5.9: data may be"]),
     "fragmented": (Responses(first_status=with_database(200, 1)), ["warning database: 200 MiB, 20% of the quota"]),

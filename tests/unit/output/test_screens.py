@@ -24,6 +24,7 @@ from flows.reports.monitoring import MonitoringReport
 from flows.reports.restore import RestoredTimeline, RestoreReport
 from flows.snapshot_backup import plan_backup
 from tasks.base.config.current_cluster import use_cluster
+from tasks.base.config.release import NEWEST_ETCD_VERSIONS
 from tasks.base.findings import Finding
 from tasks.base.messages import Command
 from tasks.base.output.progress import report_phase
@@ -66,6 +67,12 @@ class FinishedRun(NamedTuple):
     plan: Plan | None
     report: Report
     shows_plan: bool = True
+
+
+@pytest.fixture(autouse=True)
+def newest_release(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The screens are those of a current etcd, and don't change with each release of it."""
+    monkeypatch.setitem(NEWEST_ETCD_VERSIONS, "3.6", CLUSTER.release.version)
 
 
 def list_members() -> list[MemberModel]:

@@ -6,7 +6,6 @@ from tasks.machines.releases.etcd_versions import (
     NEWEST_ETCD_VERSIONS,
     compute_upgrade_path,
     direct_upgrade_error,
-    is_current_version,
     parse_version,
     version_features,
 )
@@ -18,8 +17,7 @@ def test_the_default_is_the_newest_3_7() -> None:
 
 
 @pytest.mark.parametrize("version", NEWEST_ETCD_VERSIONS.values())
-def test_the_newest_patch_releases_have_no_known_bugs(version: str) -> None:
-    assert version_features(version).known_bugs == ()
+def test_the_newest_patch_releases_have_all_features(version: str) -> None:
     assert version_features(version).tls_min_version
     assert version_features(version).bump_revision
 
@@ -94,21 +92,6 @@ def test_an_upgrade_to_a_version_that_may_not_start_is_refused(before: str) -> N
     with pytest.raises(Refused, match=r"etcd 3\.7\.3: .*may fail to start") as excinfo:
         compute_upgrade_path(before, "3.7.3")
     assert excinfo.value.remedy == f'set `version: "{NEWEST_3_7}"` below `etcd` in the cluster file'
-
-
-@pytest.mark.parametrize(
-    ("version", "is_current"),
-    [("3.4.23", False), ("3.5.1", False), ("3.5.16", False), ("3.5.30", True), ("3.6.4", False), ("3.7.4", True)],
-)
-def test_a_current_version_is_supported_and_has_no_known_defect(version: str, is_current: bool) -> None:
-    assert is_current_version(version) == is_current
-
-
-def test_known_bugs_name_their_source() -> None:
-    assert any("13766" in note for note in version_features("3.5.1").known_bugs)
-    assert not any("13766" in note for note in version_features("3.5.3").known_bugs)
-    assert any("20650" in note for note in version_features("3.6.4").known_bugs)
-    assert not any("20650" in note for note in version_features("3.6.5").known_bugs)
 
 
 @pytest.mark.parametrize("text", ["", "3", "3.6", "3.6.x", "latest", "3.6.16 ", "３.6.1", "3.6.1\n", "99999.1.1"])
