@@ -15,7 +15,7 @@ from deployments.cli.output import print_blocks, print_data, print_report, trunc
 from flows.declarations.backups import RestoreKeys
 from tasks.base.messages import Command, Message
 from tasks.base.output.blocks import Block, Headline, Notes, Table
-from tasks.base.output.keys import KeyName, format_key
+from tasks.base.output.keys import KeyName, format_key, parse_key_argument
 from tasks.base.output.report import Report, ReportPart
 from tasks.base.output.units import format_size, plural
 from tasks.data.cluster.keyspace import (
@@ -92,7 +92,7 @@ def run_snapshots_browse(
     cluster_name: str, snapshot: str, prefix: str, *, depth: int, store: str, scratch: Path | None, as_json: bool
 ) -> int:
     """Count keys and bytes in a snapshot by prefix, and list the largest keys; no value is shown."""
-    prefix_bytes = prefix.encode(errors="surrogateescape")
+    prefix_bytes = parse_key_argument(prefix)
     statistics = PrefixStatistics(prefix_bytes, depth)
     with _open_keyspace(cluster_name, snapshot, store, scratch) as keyspace:
         for item in keyspace.items([prefix_key_range(prefix_bytes)]):

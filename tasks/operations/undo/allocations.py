@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from tasks.base.messages import Message, Options, Wording, join_messages
-from tasks.base.output.keys import format_key
+from tasks.base.output.keys import format_key_argument
 from tasks.base.output.units import plural
 from tasks.base.overrides import Override
 from tasks.data.cluster.keyspace import Keyspace, prefix_key_range
@@ -220,7 +220,9 @@ def allocation_conflict_error(conflicts: Sequence[AllocationConflict]) -> Refuse
         steps.append("free these values, by changing or re-creating the objects that have them now")
     volume_keys = [conflict.value.volume_key for conflict in conflicts if conflict.is_missing_volume]
     if volume_keys:
-        options = join_messages(" ", (Options("--key", format_key(key)) for key in volume_keys[:_MAX_LISTED_CONFLICTS]))
+        options = join_messages(
+            " ", (Options("--key", format_key_argument(key)) for key in volume_keys[:_MAX_LISTED_CONFLICTS])
+        )
         steps.append(Message("use a state that has the claims and their volumes, and select both (", options, ")"))
     if not all(conflict.other_holder or conflict.is_missing_volume for conflict in conflicts):
         steps.append("extend the ranges (a ServiceCIDR, or the API server's --service-node-port-range)")

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from tasks.base.messages import Command, Message, Options, Wording
-from tasks.base.output.keys import format_key
+from tasks.base.output.keys import format_key, format_key_argument
 from tasks.base.output.units import plural
 from tasks.base.overrides import Override
 from tasks.data.cluster.keyspace import ChangesByPrefix, KeyDiff, Keyspace, OldAndNewKey, pair_by_key, prefix_key_range
@@ -307,7 +307,7 @@ class KubernetesImpact:
         if not self._terminating:
             return ""
         example, times = next(iter(self._terminating)), self._terminating.values()
-        hint = Message("; ", Command("history", format_key(example)).in_backticks, " lists the changes")
+        hint = Message("; ", Command("history", format_key_argument(example)).in_backticks, " lists the changes")
         if min(times) > max(times) - 60 > 0:  # otherwise, the state before all of them may be far too old for most
             hint = Message(": ", Options("--from", self._format_time_before_deletion(self._terminating)))
         return Message(

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from tasks.base.config.cluster import Cluster
 from tasks.base.local.durable import fsync_directory
 from tasks.base.messages import Command, Message, Options, Wording
-from tasks.base.output.keys import format_key
+from tasks.base.output.keys import format_key, format_key_argument
 from tasks.base.output.progress import emit, report_phase
 from tasks.base.output.units import plural
 from tasks.base.run import task
@@ -60,7 +60,7 @@ def compare_keys(
     snapshot, live = keyspaces
     words = (*selection.words, *format_policy_options(policy))
     undo_range = str(undo) if undo else ""
-    omitted = tuple(map(format_key, related.list_omitted(selection))) if related else ()
+    omitted = tuple(map(format_key_argument, related.list_omitted(selection))) if related else ()
     header = KeyPlanHeader(
         cluster.name,
         live.cluster_id,

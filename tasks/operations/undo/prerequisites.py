@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 
 from tasks.base.messages import Command, Message, Options, Wording
-from tasks.base.output.keys import format_key
+from tasks.base.output.keys import format_key, format_key_argument
 from tasks.base.output.units import plural
 from tasks.data.cluster.keyspace import Keyspace, OldAndNewKey, pair_by_key, prefix_key_range
 from tasks.data.kubernetes.cleanup import find_cleanup_reason, find_replacing_controller
@@ -92,7 +92,7 @@ def _count_with_example(keys: list[bytes]) -> str:
 def left_out_error(key: bytes, left_out: LeftOutObject, registry: str) -> Refused:
     """The error for an object that was asked for, but can't be restored from this state."""
     if left_out.cause:
-        history = Command("history", format_key(left_out.cause), *registry_words(registry))
+        history = Command("history", format_key_argument(left_out.cause), *registry_words(registry))
         remedy: Wording = Message(
             "use a state from before that deletion: an earlier snapshot with ",
             Options("--from"),
@@ -338,6 +338,7 @@ class PrerequisiteResolver:
 
     def _refuse_obstacle(self, key: bytes, obstacle: Obstacle) -> None:
         dependent, prerequisite = format_key(key), format_key(obstacle.key)
+        argument = format_key_argument(obstacle.key)
         if obstacle.problem != "replaced" and is_namespace_key(obstacle.key, self._registry):
             name = format_key(obstacle.key.rpartition(b"/")[2])
             kind = "namespace"
@@ -355,7 +356,7 @@ class PrerequisiteResolver:
         elif obstacle.problem == "replaced":
             kind, header = "replaced", self._header
             if is_container_key(obstacle.key, self._registry):  # these are overwritten only if they are selected
-                header = replace(header, undo="", words=("--key", prerequisite, *registry_words(self._registry)))
+                header = replace(header, undo="", words=("--key", argument, *registry_words(self._registry)))
             error = Refused(
                 f"Kubernetes would delete {dependent} again: it depends on {prerequisite}, which was created again "
                 "with another UID",
@@ -366,7 +367,7 @@ class PrerequisiteResolver:
             )
         else:
             kind = "missing"
-            history = Command("history", prerequisite, *registry_words(self._registry))
+            history = Command("history", argument, *registry_words(self._registry))
             error = Refused(
                 f"Kubernetes would delete {dependent} again: it depends on {prerequisite}, which is deleted, and is "
                 f"not in {self._old.name}",

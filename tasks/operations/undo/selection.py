@@ -4,6 +4,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
 from tasks.base.messages import Message, Options, list_options
+from tasks.base.output.keys import format_key_argument, parse_key_argument
 from tasks.data.cluster.keyspace import ALL_KEYS_RANGE, KeyRange, merge_key_ranges, prefix_key_range, single_key_range
 from tasks.data.kubernetes.keys import (
     DEFAULT_KUBERNETES_PREFIX,
@@ -86,14 +87,14 @@ class KeySelection:
     def is_matched_by(self, option: tuple[str, str], key: bytes) -> bool:
         """Whether one of :attr:`options` applies to a key."""
         flag, value = option
-        encoded_value = value.encode(errors="surrogateescape")
+        encoded_value = parse_key_argument(value)
         if flag in ("--key", "--prefix"):
             return key == encoded_value if flag == "--key" else key.startswith(encoded_value)
         if flag == "--resource":
             return key.startswith(resource_key_prefixes(value, self.registry))
         object_name = parse_kubernetes_key(key, self.registry)
         if flag == "--name":
-            return object_name is not None and object_name.name == value
+            return object_name is not None and key.endswith(b"/" + encoded_value)
         return key == namespace_key(value, self.registry) or bool(object_name and object_name.namespace == value)
 
     def is_named(self, key: bytes) -> bool:
@@ -152,19 +153,19 @@ def build_key_selection(
                 f"{word[:60]!r} is not a resource, namespace or name",
                 remedy="write it as kubectl does: pods, deployments.apps, kube-system",
             )
-    spans = [single_key_range(key.encode(errors="surrogateescape")) for key in keys]
-    spans += [prefix_key_range(prefix.encode(errors="surrogateescape")) for prefix in prefixes]
+    spans = [single_key_range(parse_key_argument(key)) for key in keys]
+    spans += [prefix_key_range(parse_key_argument(prefix)) for prefix in prefixes]
     for resource in resources:
         for directory in resource_key_prefixes(resource, registry):
             spans += _object_ranges(directory, namespaces, names)
     whole_namespaces = () if resources else tuple(namespaces)
     spans += [single_key_range(namespace_key(namespace, registry)) for namespace in whole_namespaces]
-    values_by_option = {
-        "--key": keys,
-        "--prefix": prefixes,
+    values_by_option: dict[str, Iterable[str]] = {
+        "--key": map(_respell, keys),
+        "--prefix": map(_respell, prefixes),
         "--resource": resources,
         "--namespace": namespaces,
-        "--name": names,
+        "--name": map(_respell, names),
     }
     options = tuple((option, value) for option, values in values_by_option.items() for value in values)
     return KeySelection(
@@ -175,6 +176,11 @@ def build_key_selection(
         named_keys=frozenset(span.start for span in spans if span == single_key_range(span.start)),
         options=options,
     )
+
+
+def _respell(argument: str) -> str:
+    """What the operator has typed, in the spelling that can be printed and pasted."""
+    return format_key_argument(parse_key_argument(argument))
 
 
 def select_deleted_namespace(name: str, keys: Sequence[str], prefixes: Sequence[str], registry: str) -> KeySelection:
@@ -203,4 +209,4 @@ def _object_ranges(directory: bytes, namespaces: Sequence[str], names: Sequence[
     prefixes = [directory + namespace.encode() + b"/" for namespace in namespaces] or [directory]
     if not names:
         return [prefix_key_range(prefix) for prefix in prefixes]
-    return [single_key_range(prefix + name.encode()) for prefix in prefixes for name in names]
+    return [single_key_range(prefix + parse_key_argument(name)) for prefix in prefixes for name in names]

@@ -1,9 +1,10 @@
 """The options of restore-keys that undo one incident, and nothing that others have changed at the same time. Pure."""
 
+import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Set
 
-from tasks.base.output.keys import format_key
+from tasks.base.output.keys import format_key_argument
 from tasks.data.kubernetes.keys import parse_kubernetes_key
 from tasks.operations.undo.bursts import find_namespace
 from tasks.operations.undo.dependencies import is_container_key, is_namespace_key, list_container_keys
@@ -46,8 +47,9 @@ def build_undo_options(
         ``--undo``, with options that select keys only if they are needed; ``--undelete`` for a single namespace.
     """
     registry, (first_key, *further_keys) = selection.registry, incident.effects
-    if not further_keys and is_namespace_key(first_key, registry) and incident.effects[first_key] == "deleted":
-        undelete = undelete_words(format_key(first_key.rpartition(b"/")[2]), registry)
+    namespace = _find_valid_namespace(first_key, registry) if is_namespace_key(first_key, registry) else ""
+    if not further_keys and namespace and incident.effects[first_key] == "deleted":
+        undelete = undelete_words(namespace, registry)
         is_newest = last_deletions[first_key] <= incident.last
         return undelete if is_newest else (*undelete, "--from", f"revision {incident.first - 1}")
     kept_keys = {*other_keys, *list_created_containers(incident, registry)}
@@ -93,8 +95,14 @@ def may_undo_later_writes(words: Collection[str]) -> bool:
     return is_wide and ("--on-conflict" in words or "--delete-extra" in words)
 
 
+def _find_valid_namespace(key: bytes, registry: str) -> str:
+    """Empty for a name that Kubernetes does not allow, but etcdctl can write; such keys are selected as keys."""
+    namespace = find_namespace(key, registry)
+    return namespace if re.fullmatch(r"[a-z0-9][a-z0-9-]*", namespace) else ""
+
+
 def _name_keys(keys: Iterable[bytes]) -> Iterator[str]:
-    return (word for key in keys for word in ("--key", format_key(key)))
+    return (word for key in keys for word in ("--key", format_key_argument(key)))
 
 
 def _drop_contents(incident: Incident, registry: str) -> set[bytes]:
@@ -111,7 +119,7 @@ def _select_keys(keys: Set[bytes], kept_keys: Collection[bytes], selection: KeyS
         return selection.words
     keys_by_namespace = defaultdict[str, list[bytes]](list)
     for key in sorted(keys):
-        keys_by_namespace[find_namespace(key, registry)].append(key)
+        keys_by_namespace[_find_valid_namespace(key, registry)].append(key)
     shared_namespaces = {"", *(find_namespace(key, registry) for key in kept_keys)}
     words, remaining_keys = list[str](), list[bytes]()
     for namespace, namespace_keys in keys_by_namespace.items():
@@ -132,6 +140,6 @@ def _iter_key_options(keys: Collection[bytes], kept_keys: Collection[bytes], sel
         needs_names = is_container_key(directory, selection.registry)
         was_read = selection.has_objects or selection.covers_prefix(directory)
         if len(directory_keys) > _MAX_NAMED_KEYS and was_read and not (is_shared or needs_names):
-            yield from ("--prefix", format_key(directory))
+            yield from ("--prefix", format_key_argument(directory))
         else:
             yield from _name_keys(directory_keys)

@@ -17,7 +17,8 @@ from functools import partial
 from pydantic_core import from_json
 
 from tasks.base.messages import Command, Message, Options
-from tasks.base.output.units import plural, replace_unprintable
+from tasks.base.output.keys import format_key, format_key_argument
+from tasks.base.output.units import plural
 from tasks.data.cluster.keyspace import KeyRange, OldAndNewKey, prefix_key_range
 from tasks.data.kubernetes.keys import KUBERNETES_PROTOBUF_MAGIC, parse_kubernetes_metadata
 from tasks.data.snapshots.database.protobuf import iter_protobuf_fields
@@ -202,19 +203,21 @@ def volume_deletion_errors(
         why = "do not exist and are not restored"
         selected = {claim.key for claim in claims if claim.key and any(claim.key in span for span in selected_ranges)}
         if absent := sorted(selected - disks.claims.keys()):
-            history = Command("history", *map(_format_key, absent[:_MAX_LISTED_OBJECTS]))
+            history = Command("history", *map(format_key_argument, absent[:_MAX_LISTED_OBJECTS]))
             remedy = Message("first restore the claims from an earlier state; this prints the command: ", history)
         elif recreated_keys:
             why = "were deleted or created again since the snapshot"
             options += ["--on-conflict", "overwrite"]
-            options += [word for key in [*unclaimed][:_MAX_LISTED_OBJECTS] for word in ("--key", _format_key(key))]
+            options += [
+                word for key in [*unclaimed][:_MAX_LISTED_OBJECTS] for word in ("--key", format_key_argument(key))
+            ]
             remedy = Message("restore the old claims and their volumes first: ", restore(*options))
         else:
             remedy = Message("restore the claims too: ", restore(*words, *options))
         errors.append(
             Refused(
                 f"Kubernetes would delete the disks of {plural(len(unclaimed), 'restored volume')}: their claims "
-                f"{why}. For example {_format_key(volume)}",
+                f"{why}. For example {format_key(volume)}",
                 remedy=remedy,
             )
         )
@@ -224,7 +227,7 @@ def volume_deletion_errors(
             Refused(
                 f"Kubernetes would delete the disks of {plural(len(replaced_claims), 'volume')} in use: the "
                 "plan deletes or "
-                f"replaces their claims, or their owners. For example {_format_key(next(iter(replaced_claims)))}",
+                f"replaces their claims, or their owners. For example {format_key(next(iter(replaced_claims)))}",
                 remedy=f"keep these disks: {format_retain_command(volumes)}; then run the same command again"
                 if volumes
                 else Message(
@@ -240,19 +243,18 @@ _RETAIN_PATCH = '{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}'
 
 def format_retain_command(volumes: Sequence[bytes]) -> str:
     """The command with which Kubernetes keeps the disks of the volumes with these keys."""
-    names = [_format_key(volume.rpartition(b"/")[2]) for volume in volumes]
+    names = [format_key(volume.rpartition(b"/")[2]) for volume in volumes]
     return shlex.join(["kubectl", "patch", "pv", *names, "-p", _RETAIN_PATCH])
 
 
 def _claim_options(keys: Sequence[bytes], volume: bytes) -> list[str]:
     """Options that select these claims; all claims, if one is unknown or there are many."""
     if len(keys) > _MAX_LISTED_OBJECTS or b"" in keys:
-        return ["--prefix", _format_key(volume.rpartition(b"persistentvolumes/")[0] + b"persistentvolumeclaims/")]
-    return [word for key in keys for word in ("--key", _format_key(key))]
-
-
-def _format_key(key: bytes) -> str:
-    return replace_unprintable(key.decode(errors="backslashreplace"))
+        return [
+            "--prefix",
+            format_key_argument(volume.rpartition(b"persistentvolumes/")[0] + b"persistentvolumeclaims/"),
+        ]
+    return [word for key in keys for word in ("--key", format_key_argument(key))]
 
 
 def _is_same_object(pair: OldAndNewKey) -> bool:

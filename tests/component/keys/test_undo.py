@@ -14,6 +14,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from tasks.base.config.load import load_cluster
+from tasks.base.output.keys import format_key_argument
 from tasks.data.cluster.keyspace import current_keyspace, keyspace_at
 from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.etcd.connect import connect_to_members
@@ -317,3 +318,19 @@ def test_a_namespace_that_was_deleted_twice_is_restored_as_it_was_last(seeded: S
         assert [item.value for item in client.get_prefix(key)] == [protobuf_object("twice", "second")]
     for name, reason in (("shop", "no deletion of it was found"), ("typo", "neither in the known changes")):
         assert reason in invoke(["restore-keys", file, "--undelete", name]).output
+
+
+def test_the_printed_command_restores_keys_with_any_bytes_and_no_others(seeded: SeededCluster) -> None:
+    names = (b"\0", b"\xff", b"\n", "\u00a0\u202e".encode(), b"it's ", *(b"\xfe/%d" % number for number in range(5)))
+    lost = {b"/bytes/%d" % len(name) + name for name in names}
+    lookalikes = {b"/bytes/1\\xff", "/bytes/1\ufffd".encode()}
+    with seeded.client() as client:
+        for key in lost | lookalikes:
+            client.put(key, b"v")
+        revision = raw_client(client).delete_prefix(b"/bytes/").header.revision
+        incident = run("history", str(seeded.file), "--json", *map(format_key_argument, lost))
+        command = json.loads(incident)["incidents"][0]["command"]
+        assert f"--undo {revision}" in command
+        plan_report = json.loads(run(*shlex.split(command)[1:], "--json"))
+        run("restore-keys", str(seeded.file), "--apply", plan_report["plan"], "--confirm", "prod-a")
+        assert {item.key for item in client.get_prefix(b"/bytes/")} == lost
