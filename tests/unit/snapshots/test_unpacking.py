@@ -138,6 +138,11 @@ def test_a_changed_byte_never_causes_an_unexpected_error(
         (lambda data: make_tar({"a\x1b[2J.db": b"text"}), r"has no etcd snapshot: it contains only a.\[2J.db"),
         (lambda data: make_zip({"a": data, "b": data}), "has several snapshots: a, b"),
         (lambda data: make_tar({"a": data, "b.gz": gzip.compress(data)}), "has several snapshots: a, b.gz"),
+        (lambda data: make_tar({"a": data, "b.age": encrypt_bytes(data)}), "may have several snapshots: a, b.age"),
+        (lambda data: make_tar({"a": data, "b.xz": lzma.compress(data)}), "several snapshots: a, b.xz"),
+        (lambda data: make_tar({"a": data, "b.gz": gzip.compress(data)[:50]}), "several snapshots: a, b.gz"),
+        (lambda data: make_tar({"a": data, "b.zip": PACKERS["zip"](data)}), "several snapshots: a, b.zip"),
+        (lambda data: make_zip({"a": data, "b.tgz": PACKERS["ours in tar.gz"](data)}), "several snapshots: a, b.tgz"),
         (lambda data: make_tar({"member/snap/db": data[:-32], "member/wal/0-0.wal": b"x"}), "has a data directory"),
         (lambda data: zstd.compress(zstd.compress(PACKERS["tar.gz"](PACKERS["gzip"](data)))), "more than 4 times"),
     ],
@@ -146,6 +151,48 @@ def test_a_file_without_exactly_one_snapshot_is_refused(
     unpack: Callable[..., Path], database: bytes, pack: Packer, message: str
 ) -> None:
     with pytest.raises(InputError, match=message):
+        unpack(pack(database))
+
+
+def test_an_inner_archive_that_is_too_large_to_search_may_have_a_snapshot(
+    unpack: Callable[..., Path], database: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(unpacking, "_MAX_SEARCHED_BYTES", 5000)
+    with pytest.raises(InputError, match="may have several snapshots"):
+        unpack(PACKERS["tar.gz"](database))
+
+
+def test_no_snapshot_is_overlooked_behind_what_looks_like_the_end(unpack: Callable[..., Path], database: bytes) -> None:
+    both = make_tar({"monday": database, "friday": database})
+    appended = make_tar({"monday": database}) + make_tar({"friday": database})
+    for content in (appended, both.replace(b"friday", b"fridaz"), both[: both.index(b"friday") + 100]):
+        with pytest.raises(SnapshotDamaged, match="a damaged header or a second archive"):
+            unpack(content)
+
+
+def make_tar_with_header(kind: bytes, size: int, content: bytes) -> bytes:
+    header = tarfile.TarInfo("header")
+    header.type, header.size = kind, size
+    return header.tobuf(tarfile.GNU_FORMAT) + content.ljust(512, b"\0") + make_tar({"s.db": b"x"})
+
+
+def make_zip_with_damaged_lzma(data: bytes) -> bytes:
+    buffer = io.BytesIO()
+    with zipfile.ZipFile(buffer, "w", zipfile.ZIP_LZMA) as archive:
+        archive.writestr("s.db", data)
+    return buffer.getvalue()[:60] + bytes(20) + buffer.getvalue()[80:]
+
+
+@pytest.mark.parametrize(
+    "pack",
+    [
+        make_zip_with_damaged_lzma,
+        lambda data: make_tar_with_header(tarfile.GNUTYPE_LONGNAME, 1 << 70, b"name"),
+        lambda data: make_tar_with_header(tarfile.XHDTYPE, 20, b"20 GNU.sparse.map=x\n"),
+    ],
+)
+def test_any_error_of_a_decoder_is_damage(unpack: Callable[..., Path], database: bytes, pack: Packer) -> None:
+    with pytest.raises(SnapshotDamaged, match=r"backup\.txt is truncated or damaged"):
         unpack(pack(database))
 
 

@@ -10,16 +10,15 @@ import os
 import tarfile
 import tempfile
 import zipfile
-import zlib
 from collections.abc import Callable, Iterator, Sequence
 from compression import zstd
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
-from io import BufferedIOBase
+from io import BufferedIOBase, BytesIO
 from itertools import islice
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import NO_CLUSTER, Command, Message, Options
@@ -28,7 +27,7 @@ from tasks.base.output.units import format_size, replace_unprintable
 from tasks.data.snapshots.database.contents import CHECKSUM_TRAILER_BYTES, SECTOR_BYTES, check_local_disk_space
 from tasks.data.snapshots.format.age import age_decrypt
 from tasks.data.snapshots.format.age_keys import load_decryption_keys
-from tasks.errors import DecryptionError, InputError, SnapshotDamaged, SnapshotError
+from tasks.errors import DecryptionError, EtcdFlowsError, InputError, SnapshotDamaged, SnapshotError
 
 #: The most that is unpacked from one file: four times the largest database that etcd recommends.
 MAX_UNPACKED_BYTES = 32 << 30
@@ -40,6 +39,8 @@ MAX_LAYERS = 4
 _SPARE_DISK_BYTES = 128 << 20
 _READ_BYTES = 1 << 20
 _START_BYTES = 8192
+#: The most that is read into memory from the archives in an archive, to see that they have no further snapshot.
+_MAX_SEARCHED_BYTES = 64 << 20
 _MAX_LISTED_NAMES = 5
 _BOLT_MAGIC = (0xED0CDAED).to_bytes(4, "little")  # bbolt's, in both of its first pages (bbolt/internal/common/meta.go)
 
@@ -65,7 +66,6 @@ _DECOMPRESSORS: dict[str, Callable[[Any], BufferedIOBase]] = {
 }
 #: Only named in errors: Python may be built without these libraries.
 _UNSUPPORTED_FORMATS = ("bzip2", "xz")
-_DECODING_ERRORS = (OSError, EOFError, UnicodeError, zlib.error, zstd.ZstdError, tarfile.TarError, zipfile.BadZipFile)
 _UNCHANGED_STATE = "nothing was changed"
 _UNPACK_REMEDY = "unpack the snapshot yourself, and give that file"
 
@@ -152,6 +152,7 @@ class _Unpacker:
     cluster: Cluster | None
     keep_damaged: bool
     modified_at: float
+    searched_bytes: int = 0
 
     def unpack_layer(self, source: Path, target: Path) -> None:
         file_format = detect_file_format(source)
@@ -191,7 +192,8 @@ class _Unpacker:
                 if file_format in _DECOMPRESSORS:
                     stream = stack.enter_context(_DECOMPRESSORS[file_format](source))
                 else:
-                    entry = self._select_entry(_list_archive(stack, source, file_format, self.path.name))
+                    archive = stack.enter_context(source.open("rb"))
+                    entry = self._select_entry(_list_archive(stack, archive, file_format, self.path.name))
                     self._note_time(entry.modified_at)
                     stream = stack.enter_context(entry.open())
                 start = stream.read(_START_BYTES)
@@ -200,11 +202,13 @@ class _Unpacker:
                 self._note_time(getattr(stream, "mtime", None) or 0)  # gzip's header has it
                 yield start
                 yield from iter(partial(stream.read1, _READ_BYTES), b"")  # read() would lose data before an error
-        except _DECODING_ERRORS as error:
-            raise self._damage_error(file_format, error) from error
+        except EtcdFlowsError:
+            raise
         except RuntimeError as error:  # zipfile: a password is needed, or the method is unknown
             reason = replace_unprintable(str(error))
             raise InputError(f"{self.path.name} can't be unpacked: {reason}", remedy=_UNPACK_REMEDY) from error
+        except Exception as error:  # a damaged header makes tarfile and zipfile raise nearly any class
+            raise self._damage_error(file_format, error) from error
 
     def _note_time(self, modified_at: float) -> None:
         if modified_at > 0:
@@ -216,14 +220,15 @@ class _Unpacker:
         if file_format in _DECOMPRESSORS and not self.keep_damaged:
             salvage = Command("salvage", str(self.path), "salvaged.db", cluster=NO_CLUSTER)
             remedy += Message("; if there is none, ", salvage.in_backticks, " recovers what is left")
-        message = f"{self.path.name} is {problem} ({file_format}: {replace_unprintable(str(error))})"
+        reason = replace_unprintable(str(error)[:200]) or type(error).__name__
+        message = f"{self.path.name} is {problem} ({file_format}: {reason})"
         return SnapshotDamaged(message, state=_UNCHANGED_STATE, remedy=remedy)
 
     def _select_entry(self, entries: Sequence[_ArchiveEntry]) -> _ArchiveEntry:
-        """The only snapshot. An entry that is encrypted, or an archive itself, counts only if no other is one."""
-        name, formats = self.path.name, [(entry, _detect_entry_format(entry)) for entry in entries]
-        candidates = [entry for entry, file_format in formats if file_format == "database"]
-        candidates = candidates or [entry for entry, file_format in formats if file_format]
+        """The only entry that is a snapshot, or may contain one."""
+        name, candidates = self.path.name, [entry for entry in entries if _detect_entry_format(entry)]
+        if len(candidates) > 1:
+            candidates = [entry for entry in candidates if self._may_have_snapshot(entry, MAX_LAYERS)]
         if not candidates and self.keep_damaged and len(entries) == 1:
             candidates = list(entries)
         if not candidates:
@@ -231,7 +236,8 @@ class _Unpacker:
             raise InputError(f"{name} has no etcd snapshot: it contains {contents}", remedy="give another file")
         if len(candidates) > 1:
             remedy = "unpack the one that you want, and give that file"
-            raise InputError(f"{name} has several snapshots: {_format_names(candidates)}", remedy=remedy)
+            has = "has" if all(_detect_entry_format(entry) == "database" for entry in candidates) else "may have"
+            raise InputError(f"{name} {has} several snapshots: {_format_names(candidates)}", remedy=remedy)
         (entry,) = candidates
         has_log = any(other.name.endswith(".wal") for other in entries)
         if has_log and entry.bytes % SECTOR_BYTES != CHECKSUM_TRAILER_BYTES:
@@ -240,8 +246,22 @@ class _Unpacker:
             raise _too_large_error(name)
         return entry
 
+    def _may_have_snapshot(self, entry: _ArchiveEntry, layers: int) -> bool:
+        """False only if the entry was seen to have none; one that is encrypted, damaged or too large may have one."""
+        with suppress(Exception), ExitStack() as stack:
+            file_format = _detect_entry_format(entry)
+            if file_format not in ("tar", "zip") or not layers:
+                return bool(file_format)
+            with _open_decompressed(entry) as stream:
+                content = stream.read(max(_MAX_SEARCHED_BYTES - self.searched_bytes, 0) + 1)
+            self.searched_bytes += len(content)
+            if self.searched_bytes <= _MAX_SEARCHED_BYTES:
+                inner_entries = _list_archive(stack, BytesIO(content), file_format, entry.name)
+                return any(self._may_have_snapshot(inner, layers - 1) for inner in inner_entries)
+        return True
 
-def _list_archive(stack: ExitStack, source: Path, file_format: str, name: str) -> list[_ArchiveEntry]:
+
+def _list_archive(stack: ExitStack, source: IO[bytes], file_format: str, name: str) -> list[_ArchiveEntry]:
     """List the regular files of an archive, which stays open until the stack is closed."""
     if file_format == "zip":
         zip_file = stack.enter_context(zipfile.ZipFile(source))
@@ -253,9 +273,11 @@ def _list_archive(stack: ExitStack, source: Path, file_format: str, name: str) -
             if not file.is_dir()
         ]
     else:
-        tar_file = stack.enter_context(tarfile.open(source, "r:"))  # noqa: SIM115 - the stack closes it
+        tar_file = stack.enter_context(tarfile.open(fileobj=source, mode="r:"))  # noqa: SIM115 - the stack closes it
         members = list(islice(tar_file, MAX_ARCHIVE_ENTRIES + 1))
         count = len(members)
+        if count <= MAX_ARCHIVE_ENTRIES:
+            _check_tar_end(source, tar_file.offset)
         entries = [
             _ArchiveEntry(member.name, member.size, member.mtime, partial(tar_file.extractfile, member))
             for member in members
@@ -266,15 +288,28 @@ def _list_archive(stack: ExitStack, source: Path, file_format: str, name: str) -
     return entries
 
 
+def _check_tar_end(source: IO[bytes], offset: int) -> None:
+    """Only zeros follow the last entry. tarfile silently stops at a damaged header, and before an appended archive."""
+    source.seek(offset)
+    if any(piece.strip(b"\0") for piece in iter(partial(source.read, _READ_BYTES), b"")):
+        raise tarfile.ReadError(f"a damaged header or a second archive follows byte {offset}")
+
+
 def _detect_entry_format(entry: _ArchiveEntry) -> str:
-    """The format of an entry; if it is compressed, that of its content."""
+    """The format of an entry; if it is compressed, that of its content, unless that is damaged."""
+    with suppress(Exception), _open_decompressed(entry) as stream:
+        return _detect_format(stream.read(_START_BYTES))
     with entry.open() as stream:
-        file_format = _detect_format(stream.read(_START_BYTES))
-    if file_format not in _DECOMPRESSORS:
-        return file_format
-    with suppress(*_DECODING_ERRORS), entry.open() as stream, _DECOMPRESSORS[file_format](stream) as content:
-        return _detect_format(content.read(_START_BYTES))
-    return file_format
+        return _detect_format(stream.read(_START_BYTES))
+
+
+@contextmanager
+def _open_decompressed(entry: _ArchiveEntry) -> Iterator[BufferedIOBase]:
+    with entry.open() as stream:
+        decompress = _DECOMPRESSORS.get(_detect_format(stream.read(_START_BYTES)), nullcontext)
+        stream.seek(0)
+        with decompress(stream) as content:
+            yield content
 
 
 def _format_names(entries: Sequence[_ArchiveEntry]) -> str:
