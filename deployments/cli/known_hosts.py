@@ -46,7 +46,7 @@ def trust_host(config: SshClientConfig) -> TrustedHostKeys:
     known_text = ""
     for file in (*user_files, *_split_paths(config.options.get("globalknownhostsfile", ""))):
         with suppress(OSError):
-            known_text += file.read_text(errors="replace") + "\n"
+            known_text += file.read_text("utf-8-sig", errors="replace") + "\n"
     known = parse_known_hosts(known_text, config.known_hosts_name)
     if known.trusted or known.revoked:
         return TrustedHostKeys(tuple(key for key in known.trusted if key not in known.revoked))

@@ -69,7 +69,7 @@ class LocalPrefectServer:
                 if not is_trusted_user(path.stat().st_uid):
                     raise PermissionError(errno.EACCES, f"{path.name} belongs to another user")
             if self.auth_file.exists():
-                return self.auth_file.read_text().strip()
+                return self.auth_file.read_text("utf-8-sig").strip()
             credentials = f"admin:{secrets.token_urlsafe(24)}"
             write_file_atomically(self.auth_file, f"{credentials}\n".encode(), 0o600)
         except (OSError, PkiError) as error:
@@ -84,7 +84,7 @@ class LocalPrefectServer:
         From now on, this process only connects to its address while the owner of the password listens there.
         """
         try:
-            url, auth = self.url_file.read_text().strip(), self.auth_file.read_text().strip()
+            url, auth = self.url_file.read_text().strip(), self.auth_file.read_text("utf-8-sig").strip()
             owner = self.auth_file.stat().st_uid
         except OSError:
             return {}

@@ -211,7 +211,7 @@ def _run_on_logins(operator: Account, logins: Iterable[Login], script: str, key:
 
 
 def _plan_known_hosts(facts: Iterable[_LoginFacts]) -> Iterator[ServiceStep]:
-    text = (read_service_file(_KNOWN_HOSTS) or b"").decode(errors="replace")
+    text = (read_service_file(_KNOWN_HOSTS) or b"").decode("utf-8-sig", errors="replace")
     lines = []
     for line in (line for fact in facts for line in fact.known_hosts_lines):
         name, _, key = line.partition(" ")

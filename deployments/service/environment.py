@@ -119,7 +119,7 @@ def _aws_path(name: str) -> Path:
 def _parse_profiles(content: bytes | None, path: Path) -> configparser.RawConfigParser:
     profiles = configparser.RawConfigParser()
     try:
-        profiles.read_string((content or b"").decode())
+        profiles.read_string((content or b"").decode("utf-8-sig"))
     except configparser.Error, UnicodeDecodeError:  # their messages quote the file
         raise InputError(f"{path} is not a valid file of profiles", remedy="correct it") from None
     return profiles

@@ -44,10 +44,17 @@ _PERSONAL_VARIABLES = ("XDG_", "SSH_AUTH_SOCK", "PREFECT_HOME")
 
 
 def read_service_environment() -> dict[str, str]:
-    """Return the variables that the unit has; only root can read them."""
+    """Return the variables that the unit has; only root can read them.
+
+    Raises:
+        InputError: One of their files is not UTF-8.
+    """
     environ = {"HOME": str(SERVICE_HOME), "ETCD_FLOWS_CLUSTERS": str(CLUSTERS_DIR)}
     for file in filter(Path.exists, (SECRETS_FILE, WORKER_FILE)):
-        environ |= parse_env_file(file.read_text())
+        try:
+            environ |= parse_env_file(file.read_text())
+        except UnicodeDecodeError:  # not chained: the error contains the secrets
+            raise InputError(f"{file} is not UTF-8 text", remedy="save the file as UTF-8") from None
     return environ
 
 

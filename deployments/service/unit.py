@@ -52,6 +52,11 @@ ExecStart=/usr/bin/env no_proxy=127.0.0.1,localhost,${{no_proxy}},${{NO_PROXY}} 
 {_STOP_RUNS}TimeoutStopSec=60
 """
 
+_REMOVE_BYTE_ORDER_MARKS = (
+    rf'for file in $$(/bin/grep -ls "^\xef\xbb\xbf" {SECRETS_FILE} {WORKER_FILE}); do '
+    r'/bin/sed -i --follow-symlinks "s/^\xef\xbb\xbf//" $$file && /bin/sync $$file; done'
+)
+
 _TEMPLATE = f"""\
 {_HEADER}
 [Unit]
@@ -67,6 +72,8 @@ Environment=HOME={SERVICE_HOME}
 Environment=ETCD_FLOWS_CLUSTERS={CLUSTERS_DIR}
 # Secrets that cluster files name as env:NAME; owned by root, mode 0600.
 EnvironmentFile=-{SECRETS_FILE}
+# systemd drops a variable that follows a byte order mark, which some editors write.
+ExecStartPre=-+/bin/sh -c '{_REMOVE_BYTE_ORDER_MARKS}'
 WorkingDirectory={SERVICE_HOME}
 {{settings}}KillMode=mixed
 # If the kernel kills one run for lack of memory, the others continue. By default, systemd would stop them all.

@@ -194,7 +194,7 @@ def _load_client_files(cluster: Cluster) -> dict[str, str]:
         check_client_cert_not_expired(configured)
         paths = {"ca.crt": configured.ca, "client.crt": configured.cert, "client.key": configured.key}
         try:
-            return {name: path.read_text() for name, path in paths.items() if path}
+            return {name: path.read_text("utf-8-sig") for name, path in paths.items() if path}
         except OSError as error:
             raise InputError(f"{error.filename} can't be read: {error.strerror}", remedy="check it") from error
     now = datetime.now(UTC)

@@ -69,7 +69,7 @@ def resolve_secret(reference: SecretRef, environ: Mapping[str, str] = os.environ
         reference: The reference; files have absolute paths, as the cluster file's loader makes them.
 
     Returns:
-        The secret, without the newline at the end of a file.
+        The secret, without a file's byte order mark and last newline.
 
     Raises:
         InputError: The secret is missing, empty, unreadable, or in a file that every user can read. The message
@@ -116,13 +116,13 @@ def read_regular_file(path: str | Path, max_bytes: int) -> tuple[bytes, int]:
 def _read_secret_file(reference: SecretRef) -> str:
     try:
         data, mode = read_regular_file(reference.name, MAX_SECRET_BYTES)
-        text = data.decode()
+        text = data.decode("utf-8-sig")
     except OSError as error:
         remedy = "check the path (relative paths start at the cluster file's directory) and the file's permissions"
         raise _secret_error(reference, error.strerror or "unreadable", remedy) from None
     except UnicodeDecodeError:
         # The error is not chained: the decoding error contains the bytes.
-        raise _secret_error(reference, "the file is not UTF-8 text", "store the secret as text") from None
+        raise _secret_error(reference, "the file is not UTF-8 text", "save the file as UTF-8") from None
     if mode & stat.S_IROTH:
         remedy = f"chmod 600 {reference.name}; if Kubernetes or Docker mounts it, set defaultMode or mode to 0440 there"
         raise _secret_error(reference, "every user on this machine can read the file", remedy)

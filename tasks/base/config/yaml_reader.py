@@ -16,6 +16,7 @@ import yaml
 from yaml import MappingNode, Node, ScalarNode, SequenceNode
 
 from tasks.base.config.problems import InvalidConfigValue, KeyOffsets, KeyPath, ProblemCollector
+from tasks.base.config.yaml_loaders import SafeLoader
 
 #: Limits of a document, counting what aliases repeat; keys count as values.
 MAX_YAML_VALUES, MAX_YAML_CHARACTERS = 10_000, 1 << 20
@@ -46,7 +47,7 @@ PLAIN_SECRET_HINT = (
     "`block:type/name`"
 )
 _QUOTED = re.compile(r"'([^']*)'")
-_YAML_TOKEN = re.compile(r"|.|<[a-z ]+>")
+_YAML_TOKEN = re.compile(r"|\\?.|<[a-z ]+>")
 
 
 class UnusableValue:
@@ -99,7 +100,7 @@ class _TooManyValues(yaml.YAMLError):
     """The document exceeds :data:`MAX_YAML_VALUES`."""
 
 
-class YamlLoader(yaml.SafeLoader):
+class YamlLoader(SafeLoader):
     """Accepts what YAML allows, but PyYAML does not: an anchor may be defined again, and ``!!str 012`` is text.
 
     It stops at :data:`MAX_YAML_VALUES`, since each value costs time and memory.
@@ -172,6 +173,8 @@ def _report_syntax_error(error: yaml.MarkedYAMLError, text: str, collector: Prob
     hint = "check the indentation and brackets here and on the line before; a value with * & @ % or ! needs quotes"
     if "\\t" in problem or source[: len(source) - len(source.lstrip())].count("\t"):
         problem, hint = "a tab where YAML expects spaces", "indent with spaces"
+    elif "\t" in text[len(text[:offset].rstrip(" \t")) : offset]:
+        problem, hint = "a tab inside a value", "replace it with a space, or put the value in quotes"
     elif source.startswith("```"):
         problem, hint = "the fence of a code block in Markdown", "remove this line, and the closing one"
     elif "${" in source:

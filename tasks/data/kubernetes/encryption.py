@@ -23,6 +23,7 @@ lazy from cryptography.hazmat.primitives.padding import PKCS7
 lazy from nacl.exceptions import CryptoError
 lazy from nacl.secret import SecretBox
 
+from tasks.base.config.yaml_loaders import TextLoader
 from tasks.base.untrusted_input import to_printable_text
 from tasks.data.snapshots.database.bolt_file import BoltFile
 from tasks.data.snapshots.database.contents import iter_mvcc_records
@@ -127,14 +128,14 @@ def parse_encryption_config(content: bytes, path: str) -> EncryptionConfig:
     try:
         if len(content) > _MAX_CONFIG_BYTES or _count_aliases(content) > _MAX_ALIASES:
             raise ValueError("too large")
-        entries = yaml.load(content, yaml.BaseLoader)["resources"]  # noqa: S506 - builds no objects
+        entries = yaml.load(content, TextLoader)["resources"]  # noqa: S506 - builds no objects
         return EncryptionConfig(path, content, tuple(map(_parse_rule, entries)))
     except yaml.YAMLError, ValueError, LookupError, TypeError, AttributeError, RecursionError:
         raise ValueError(f"{path} is not a valid EncryptionConfiguration") from None
 
 
 def _count_aliases(content: bytes) -> int:
-    return sum(isinstance(token, yaml.AliasToken) for token in yaml.scan(content))
+    return sum(isinstance(token, yaml.AliasToken) for token in yaml.scan(content, TextLoader))
 
 
 def _parse_rule(entry: Mapping[str, Any]) -> EncryptionRule:

@@ -17,6 +17,7 @@ import yaml
 from pydantic_core import from_json
 
 from tasks.base.config.cluster import bracket_ipv6
+from tasks.base.config.yaml_loaders import SafeLoader
 from tasks.base.untrusted_input import translate_parse_errors
 from tasks.errors import CommandFailed
 from tasks.machines.hosts.fact_lines import FactLines
@@ -122,9 +123,9 @@ def parse_kubernetes_yaml(content: bytes) -> dict[str, Any]:
         ValueError: It is invalid; the message has no part of it.
     """
     try:
-        if any(isinstance(token, yaml.AliasToken) for token in yaml.scan(content)):
+        if any(isinstance(token, yaml.AliasToken) for token in yaml.scan(content, SafeLoader)):
             raise ValueError("YAML with aliases")
-        return dict(yaml.safe_load(content))
+        return dict(yaml.load(content, SafeLoader))  # noqa: S506 - a SafeLoader
     except yaml.YAMLError:
         raise ValueError("invalid YAML") from None
 

@@ -3,7 +3,8 @@ r"""The environment file: written so that systemd and a POSIX shell read the sam
 Rules of systemd.exec(5), EnvironmentFile=, and of systemd's src/basic/env-file.c: lines starting with ``#`` or ``;``
 are comments; white space around unquoted values is removed; a backslash outside quotes keeps the next character
 unchanged, and joins lines; single quotes keep everything but a single quote; in double quotes a backslash only escapes
-a double quote, a backslash, a backtick and a dollar sign; nothing is expanded.
+a double quote, a backslash, a backtick and a dollar sign; nothing is expanded. Unlike systemd, the parser skips a
+byte order mark.
 """
 
 import re
@@ -61,7 +62,7 @@ def render_env_file(settings: Iterable[tuple[str, str]]) -> str:
 def parse_env_file(text: str) -> dict[str, str]:
     """Parse an environment file as systemd does (src/basic/env-file.c); the last of two settings counts."""
     settings = {}
-    for line in _LINE.finditer(text):
+    for line in _LINE.finditer(text.removeprefix("\ufeff")):
         name = (line["name"] or "").rstrip(" \t")
         if _NAME.fullmatch(name):
             pieces = [

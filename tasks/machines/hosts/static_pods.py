@@ -12,6 +12,7 @@ from typing import Any
 
 import yaml
 
+from tasks.base.config.yaml_loaders import TextLoader
 from tasks.base.untrusted_input import AbsolutePathOrEmpty, ForeignText, build_validated
 
 #: Manifest of the pod in which kubeadm runs etcd.
@@ -77,8 +78,7 @@ def parse_kubernetes_version(version: str) -> tuple[int, ...]:
 def parse_static_pod(path: str, content: bytes, *, stopped: bool = False) -> StaticPod | None:
     """Parse a manifest in YAML or JSON; None if it is not that of a pod, so that the kubelet ignores it, too."""
     try:
-        # This loader builds only strings, lists and mappings, and expands no merge keys.
-        manifest: Any = next(yaml.load_all(content, yaml.BaseLoader), {})
+        manifest: Any = next(yaml.load_all(content, TextLoader), {})
         container = manifest["spec"]["containers"][0]
         return build_validated(
             StaticPod,

@@ -8,6 +8,7 @@ between, the staged certificate shows that the key is ours, and the next run com
 certificate was imported and is not changed.
 """
 
+import codecs
 import shlex
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
@@ -219,6 +220,9 @@ def parse_ca(cert_pem: bytes, source: str) -> CertificateAuthority:
     Raises:
         PkiError: The file can't be read, or its certificate can't serve as a CA.
     """
+    if cert_pem.startswith(codecs.BOM_UTF8 + b"-----"):  # etcd gets this file, and would skip that certificate
+        message = f"{source} starts with a byte order mark, which PEM does not allow"
+        raise unusable_pki_file_error(message, "save it as UTF-8 without BOM")
     try:
         trusted = parse_pem_certificates(cert_pem)
         problem = ca_certificate_error(trusted[0])

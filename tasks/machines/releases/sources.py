@@ -102,7 +102,7 @@ def read_release_checksums(source: TarballSource) -> dict[str, str] | None:
         download_release_file(source.sums, source.key, content, max_bytes=MAX_RESPONSE_BYTES)
     except ReleaseFileMissing:
         return None
-    lines = content.getvalue().decode(errors="replace").splitlines()
+    lines = content.getvalue().decode("utf-8-sig", errors="replace").splitlines()
     if source.sums.startswith(source.tarball):
         # A tarball's own checksum file. Since 12.4.3, Grafana's has the name that the tarball had in their build.
         lines = " ".join(lines).split()[:1]

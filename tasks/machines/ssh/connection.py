@@ -5,6 +5,7 @@ read. Jump hosts are Fabric gateways, verified like any other host. For ``ssh.al
 :mod:`tasks.machines.ssh.openssh`.
 """
 
+import codecs
 import contextlib
 import math
 import os
@@ -12,6 +13,7 @@ import shlex
 import socket
 import struct
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -101,14 +103,7 @@ def read_ssh_private_key(
         ) from cause
 
     try:
-        file_status = path.stat()
-        if file_status.st_uid == os.geteuid() and file_status.st_mode & 0o077:  # ssh's rule, too
-            raise InputError(
-                f"other users can access the SSH key {path}",
-                host=host,
-                state="no connection was opened",
-                remedy=f"chmod 600 {shlex.quote(str(path))}; if others may have read it, replace the key",
-            )
+        _check_key_file(path, host)
         return paramiko.PKey.from_path(path)
     except FileNotFoundError as error:
         refuse("does not exist", "set ssh.key to the private key's file", error)
@@ -134,12 +129,24 @@ def read_ssh_private_key(
         ) from error
 
 
+def _check_key_file(path: Path, host: str) -> None:
+    """Apply the rules that ssh has, too."""
+    file_status, quoted = path.stat(), shlex.quote(str(path))
+    refusal = partial(InputError, host=host, state="no connection was opened")
+    if file_status.st_uid == os.geteuid() and file_status.st_mode & 0o077:
+        remedy = f"chmod 600 {quoted}; if others may have read it, replace the key"
+        raise refusal(f"other users can access the SSH key {path}", remedy=remedy)
+    if path.read_bytes().startswith(codecs.BOM_UTF8):
+        remedy = f"save it as UTF-8 without BOM: sed -i '1s/^[^-]*//' {quoted}"
+        raise refusal(f"the SSH key {path} starts with a byte order mark, which ssh does not allow", remedy=remedy)
+
+
 def _is_in_agent(path: Path) -> bool:
     """Whether the agent has this key; without its ``.pub`` file to compare, whether it has any."""
     with contextlib.closing(paramiko.Agent()) as agent:
         blobs = [key.blob for key in agent.get_keys()]
     try:
-        return parse_ssh_public_key(Path(f"{path}.pub").read_text()).blob in blobs
+        return parse_ssh_public_key(Path(f"{path}.pub").read_text("utf-8-sig")).blob in blobs
     except OSError, ValueError:
         return bool(blobs)
 

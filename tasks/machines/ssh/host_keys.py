@@ -146,7 +146,8 @@ def load_known_host_keys(trust: HostKeyTrust) -> KnownHostKeys:
         InputError: The known_hosts file cannot be read.
     """
     try:
-        known_keys = parse_known_hosts(trust.known_hosts.read_text(errors="replace"), trust.known_hosts_name)
+        text = trust.known_hosts.read_text("utf-8-sig", errors="replace")
+        known_keys = parse_known_hosts(text, trust.known_hosts_name)
     except FileNotFoundError:
         known_keys = KnownHostKeys((), ())
     except OSError as error:
@@ -230,7 +231,7 @@ def add_known_host(path: Path, host_name: str, line: str) -> KnownHostKeys:
     with os.fdopen(descriptor, "r+b", buffering=0) as file:
         wait_for_lock(file)
         text = file.read()
-        known_keys = parse_known_hosts(text.decode(errors="replace"), host_name)
+        known_keys = parse_known_hosts(text.decode("utf-8-sig", errors="replace"), host_name)
         if not known_keys.trusted and not known_keys.revoked:
             separator = b"" if not text or text.endswith(b"\n") else b"\n"
             file.write(separator + f"{line}\n".encode())

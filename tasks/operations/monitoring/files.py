@@ -14,6 +14,7 @@ from tasks.base.config.cluster import Cluster, MonitoringHost
 from tasks.base.config.etcd import build_common_name
 from tasks.base.config.monitoring import TEXTFILE_DIRECTORY
 from tasks.base.config.secrets import read_regular_file, resolve_secret
+from tasks.base.config.yaml_loaders import SafeLoader
 from tasks.base.messages import Command, Message
 from tasks.base.proxy import UNSET_PROXY_SETTING
 from tasks.errors import InputError
@@ -273,7 +274,7 @@ def read_rule_file(path: Path) -> str:
     """
     try:
         text = read_regular_file(path, _MAX_RULE_FILE_BYTES)[0].decode("utf-8-sig")
-        groups = yaml.safe_load(text)
+        groups = yaml.load(text, SafeLoader)  # noqa: S506 - a SafeLoader
     except (OSError, UnicodeDecodeError, yaml.YAMLError) as error:
         reason = error.strerror if isinstance(error, OSError) else "it is not YAML"
         raise _rule_file_error(str(path), reason or "unreadable") from error

@@ -61,6 +61,7 @@ def test_an_unknown_key_may_be_one_of_a_newer_version(key: str) -> None:
         ("- a\n", "", "keys with values were expected"),
         ("just text\n", "", "keys with values were expected"),
         ("name: a\n\thosts: []\n", "", "a tab where YAML expects spaces"),
+        ("name: a\tb\n", "", "a tab inside a value"),
         ("name: [a\n", "", "not valid YAML: expected ',' or ']', but got '<stream end>'"),
         (MINIMAL + "---\nname: b\n", "", "another document"),
         (MINIMAL + "name: b\n", "name", "already on line 1"),

@@ -124,6 +124,14 @@ def test_a_new_key_that_cannot_be_stored_is_an_error(tmp_path: Path) -> None:
         verify_host_key(make_host_trust(tmp_path / "file" / "known", first_use=True), KEY_A)
 
 
+def test_the_line_after_a_byte_order_mark_counts(tmp_path: Path) -> None:
+    path = tmp_path / "known"
+    path.write_text(f"10.0.0.1 {KEY_A.line}\r\n", "utf-8-sig")
+    with pytest.raises(AccessDenied):
+        verify_host_key(make_host_trust(path, first_use=True), KEY_B)
+    assert load_known_host_keys(make_host_trust(path)).trusted == (KEY_A,)
+
+
 def test_only_the_pinned_key_is_accepted(tmp_path: Path) -> None:
     path = tmp_path / "known"
     path.write_text(f"10.0.0.1 {KEY_B.line}\n")
