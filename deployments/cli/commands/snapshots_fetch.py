@@ -15,6 +15,7 @@ from tasks.base.local.output_files import deliver_file
 from tasks.base.output.blocks import Block, Headline, Notes, Text
 from tasks.base.output.report import RenderOnly, Report
 from tasks.base.output.units import format_size
+from tasks.base.overrides import Override
 from tasks.data.copies.latest import select_stored_state
 from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.display.snapshots import describe_rebuilt_state
@@ -22,7 +23,8 @@ from tasks.data.snapshots.download.fetch import download_snapshot
 from tasks.data.snapshots.download.pending_changes import open_repository_with_pending_changes
 from tasks.data.snapshots.format.age_keys import load_decryption_keys
 from tasks.data.snapshots.verify.temporary_member import local_scratch_directory
-from tasks.operations.restore.stored_auth import warn_if_file_opens_cluster
+from tasks.errors import Refused
+from tasks.operations.restore.stored_auth import check_file_keeps_auth
 
 
 class FetchReport(Report):
@@ -51,9 +53,22 @@ class FetchReport(Report):
 @click.argument("destination", type=click.Path(path_type=Path), required=False)
 @store_option
 @trust_signer_option
+@click.option(
+    "--accept",
+    multiple=True,
+    type=click.Choice([Override.AUTH_OFF.value]),
+    help="Override this safety check. auth-off: a restore of the file would turn etcd's authentication off.",
+)
 @json_option
 def run_snapshots_fetch(
-    cluster_name: str, snapshot: str, destination: Path | None, *, store: str, signers: tuple[str, ...], as_json: bool
+    cluster_name: str,
+    snapshot: str,
+    destination: Path | None,
+    *,
+    store: str,
+    signers: tuple[str, ...],
+    accept: tuple[str, ...],
+    as_json: bool,
 ) -> int:
     """Fetch a snapshot as a plain database file, decrypted, decompressed and checked; by default ./ID.db.
 
@@ -67,10 +82,16 @@ def run_snapshots_fetch(
             if path.is_dir():
                 path /= _build_file_name(entry)
         keys = load_decryption_keys(cluster.snapshots)
+        own_catalogs = repository.filter_by_cluster_uuid(entry.manifest.cluster_uuid).catalogs
         with _writable_path(path, entry.manifest.db_bytes) as download_path:
+            is_new = not download_path.exists()
             download = download_snapshot(entry, repository.stores[entry.store], keys, download_path, is_durable=True)
-            own_catalogs = repository.filter_by_cluster_uuid(entry.manifest.cluster_uuid).catalogs
-            warn_if_file_opens_cluster(cluster, own_catalogs, download.path)
+            try:
+                check_file_keeps_auth(cluster, own_catalogs, download, accept)
+            except Refused:
+                if is_new:
+                    download.path.unlink()
+                raise
     print_blocks([Notes(list(describe_rebuilt_state(entry, download.rebuilt)), label="note")], stderr=True)
     report = FetchReport(
         snapshot=download.name,

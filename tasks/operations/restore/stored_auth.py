@@ -1,38 +1,59 @@
 """The last status of a cluster's authentication that its stores show, in manifests and stored changes."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
-from pathlib import Path
 
 from tasks.base.config.cluster import Cluster
+from tasks.base.messages import Message, Options
 from tasks.base.output.progress import emit
+from tasks.base.overrides import Override
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry
 from tasks.data.snapshots.database.contents import read_database_auth
+from tasks.data.snapshots.download.fetch import FetchedSnapshot
 from tasks.data.snapshots.format.age_keys import load_decryption_keys
 from tasks.data.snapshots.format.manifest import IMPORTED_KINDS
 from tasks.data.snapshots.segments.files import read_segment, segment_sort_key
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
-from tasks.errors import EtcdFlowsError, SnapshotDamaged
+from tasks.errors import EtcdFlowsError, Refused, SnapshotDamaged
 from tasks.machines.etcd.members import REFUSING_AUTH, AuthStatus
 from tasks.operations.restore.auth import AuthPlace, PreviousAuth
 
 
-def warn_if_file_opens_cluster(owner: Cluster, catalogs: Sequence[Catalog], database: Path) -> None:
-    """Warn if the newest stored state has authentication enabled, and a fetched file has not. No member is asked.
+def check_file_keeps_auth(
+    owner: Cluster, catalogs: Sequence[Catalog], fetched: FetchedSnapshot, accept: Collection[str]
+) -> None:
+    """Refuse to hand out data without authentication, if the cluster file or the newest stored state has it.
 
-    The operator may restore that file with etcd's own tools, which refuse nothing.
+    The operator may restore that file with etcd's own tools, which refuse nothing. No member is asked.
+
+    Raises:
+        Refused: The data would open the cluster. If the operator has accepted that, it is only a warning.
     """
+    try:
+        if read_database_auth(fetched.path).is_enabled:
+            return
+    except SnapshotDamaged:  # it may have been fetched to be salvaged
+        return
     newest = find_newest_snapshot(catalogs)
     stored = newest and select_stored_auth(newest, newest.manifest.auth, read_auth_of_changes(owner, catalogs, newest))
-    if not stored or not stored.status.is_enabled:
+    if stored and stored.status.is_enabled:
+        evidence = f"authentication is enabled {stored.where}"
+    elif owner.clients is not None:
+        evidence = "the cluster file has `clients`, which need authentication"
+    else:
         return
-    with suppress(SnapshotDamaged):  # it may have been fetched to be salvaged
-        if not read_database_auth(database).is_enabled:
-            emit(
-                "warning",
-                f"authentication is enabled {stored.where}, but OFF in {database}. If you restore this file, every "
-                "client can read and write all keys until you create the users again and run `etcdctl auth enable`",
-            )
+    risk = f"{evidence}, but it is OFF in {fetched.name}: if you restore that, every client can use all keys"
+    repair = "keep untrusted clients away until you have created the users again and run `etcdctl auth enable`"
+    if Override.AUTH_OFF not in accept:
+        raise Refused(
+            risk,
+            state="no file was written",
+            remedy=Message(
+                f"fetch data from after it was enabled, if there is any; or {repair}, and add ",
+                Options("--accept", Override.AUTH_OFF),
+            ),
+        )
+    emit("warning", f"{risk}; {repair}")
 
 
 def find_newest_snapshot(catalogs: Sequence[Catalog]) -> CatalogEntry | None:

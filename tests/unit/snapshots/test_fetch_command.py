@@ -27,15 +27,15 @@ def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> DirectoryStore:
     return DirectoryStore("local", tmp_path / "local", "prod-a")
 
 
-def fetch(selector: str) -> str:
-    result = invoke(["snapshots", "fetch", "prod-a.yaml", selector])
-    assert result.exit_code == 0, result.output
+def fetch(*words: str, code: int = 0) -> str:
+    result = invoke(["snapshots", "fetch", "prod-a.yaml", *words])
+    assert result.exit_code == code, result.output
     return " ".join(result.output.split())
 
 
 @pytest.mark.parametrize("auth", [ENABLED, UNUSED_AUTH, None])
 @pytest.mark.parametrize("place", ["snapshot", "changes"])
-def test_a_file_that_would_open_a_closed_cluster_gets_a_warning(
+def test_a_file_that_would_open_a_closed_cluster_has_to_be_accepted(
     tmp_path: Path, store: DirectoryStore, place: str, auth: AuthStatus | None
 ) -> None:
     taken = datetime.now(UTC) - 2 * HOUR
@@ -45,7 +45,22 @@ def test_a_file_that_would_open_a_closed_cluster_gets_a_warning(
     else:
         add_segments(store, make_changes(10, 20, taken, auth=auth))
         selector = "latest"
-    assert ("authentication is enabled" in fetch(selector)) == (auth == ENABLED)
+    if auth == ENABLED:
+        assert "--accept auth-off" in fetch(selector, code=3)
+        assert not list(tmp_path.glob("*Z-*.db"))
+        assert "authentication is enabled" in fetch(selector, "s.db", "--accept", "auth-off")
+        fetch(selector, "s.db", code=3)
+    else:
+        assert "authentication" not in fetch(selector, "s.db")
+    assert (tmp_path / "s.db").exists()
+
+
+def test_declared_clients_show_that_a_cluster_is_closed(tmp_path: Path, store: DirectoryStore) -> None:
+    add_openable_snapshot(tmp_path, datetime.now(UTC) - HOUR, 10, store)
+    file = tmp_path / "prod-a.yaml"
+    hosts = "hosts: [{name: a, address: 127.0.0.1}]\nclients: {}"
+    file.write_text(file.read_text().replace("endpoints: ['http://127.0.0.1:1']", hosts))
+    assert "--accept auth-off" in fetch("latest", code=3)
 
 
 def test_the_latest_state_of_an_idle_cluster_keeps_its_file_name(tmp_path: Path, store: DirectoryStore) -> None:
