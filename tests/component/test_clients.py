@@ -60,6 +60,11 @@ def list_problems(report: dict[str, Any], check: str) -> list[dict[str, Any]]:
     return [item for item in report["findings"] if item["check"] == check and item["level"] in ("warning", "error")]
 
 
+def list_user_problems(members: LoopbackCluster) -> dict[str, str]:
+    """The levels of the users' problems, by their texts, in a check that fails."""
+    return {item["text"]: item["level"] for item in list_problems(members.run("check-cluster", code=1), "users")}
+
+
 def test_declared_clients_get_their_access_and_keep_it_in_a_restore(
     etcd_release_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -86,7 +91,12 @@ def test_declared_clients_get_their_access_and_keep_it_in_a_restore(
         edit_file(members, ", /ÿ]", "]")
         edit_file(members, "viewer: {prefixes: [/app/], read_only: true}", "forgotten: {prefixes: [/app/]}")
         members.environ["APP_PASSWORD"] = "second secret"
-        assert len(list_problems(members.run("check-cluster"), "users")) == 3
+        closed_snapshot = members.run("snapshot-backup")["snapshot"]
+        assert list_user_problems(members) == {
+            "the password of app in etcd differs from its secret": "warning",
+            "bootstrap-cluster would create the user forgotten: read and write /app/": "warning",
+            "the user viewer is no longer in the cluster file, but has access": "error",
+        }
         members.run("bootstrap-cluster", code=3)
         assert "secret" not in str(members.run("bootstrap-cluster", *CONFIRM))
         assert find_access(members, "app", "/app/a", "app") == ""
@@ -95,17 +105,23 @@ def test_declared_clients_get_their_access_and_keep_it_in_a_restore(
         assert [find_access(members, name, "/app/a") for name in ("viewer", "forgotten")] == ["", "rw"]
         assert "by-hand" in members.etcdctl(NAMES[0], "user list")
 
+        del members.environ["APP_PASSWORD"]  # no backup has the second password
+        report = members.run("disaster-restore", "--snapshot", closed_snapshot, *CONFIRM)
+        assert any(note.startswith("app keeps the newest password") for note in report["plan"]["notes"])
+        assert find_access(members, "app", "/app/a", "app") == "rw"
+        assert [find_access(members, name, "/app/a") for name in ("viewer", "forgotten")] == ["", "rw"]
+
+        members.etcdctl(NAMES[0], "user add viewer --no-password")
+        members.etcdctl(NAMES[0], "user grant-role viewer root")
+        assert list(list_user_problems(members).values()) == ["error"]
+        members.etcdctl(NAMES[0], "auth disable")
+        ((text, level),) = list_user_problems(members).items()
+        assert ("authentication is off" in text, level) == (True, "error")
+
+        members.environ["APP_PASSWORD"] = "second secret"
         members.run("disaster-restore", "--snapshot", open_snapshot, *CONFIRM)
         assert [find_access(members, "app", key, "app") for key in ("/app/a", "/registry/a")] == ["rw", ""]
         assert not members.run("bootstrap-cluster")["applied"]
-
-        del members.environ["APP_PASSWORD"]
-        report = members.run("disaster-restore", "--snapshot", open_snapshot, "--again", *CONFIRM)
-        assert any(note.startswith("app gets no password") for note in report["plan"]["notes"])
-        assert [find_access(members, name, "/app/a") for name in ("viewer", "forgotten")] == ["", "rw"]
-        members.environ["APP_PASSWORD"] = "second secret"
-        members.run("bootstrap-cluster")
-        assert find_access(members, "app", "/app/a", "app") == "rw"
 
 
 @pytest.mark.extended  # the same requests as above, with the oldest etcd

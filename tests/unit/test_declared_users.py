@@ -71,6 +71,14 @@ def test_the_name_of_a_server_certificate_keeps_the_role_root_but_never_gets_it(
     assert changes.target.users.get(name) == roles
 
 
+def test_a_removed_user_is_recognized_when_it_is_created_again() -> None:
+    setup = diff("", diff("a: {admin: true}", AuthSetup()).target).target
+    by_hand = replace(setup, users={**setup.users, "a": frozenset({"root"}), "b": frozenset({"root"})})
+    changes = diff("", by_hand)
+    assert (changes.ended_users, changes.foreign_users, changes.takes_access_from("a")) == (["a"], ["b"], True)
+    assert diff("a: {admin: true}", by_hand).ended_users == []
+
+
 def test_a_password_that_is_not_text_counts_as_unreadable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("APP_PASSWORD", "caf\udce9")
     passwords = diff("a: {admin: true, password: 'env:APP_PASSWORD'}", AuthSetup()).passwords

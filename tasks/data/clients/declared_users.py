@@ -1,8 +1,12 @@
 """The users and roles that a cluster file with ``clients`` asks for, and how a cluster differs from them.
 
+:func:`diff_users` is the one answer to who may access etcd: bootstrap-cluster and restores apply its result, and the
+check reports it. A host that joins gets its part of that, from :func:`declare_host_users`.
+
 Each client has a role of its own, with its permissions. A user that etcd-flows has created also has
 :data:`CREATED_ROLE`, which grants nothing: only such a user is ever removed. So etcd itself has the record of what is
-ours, and a restore keeps that record consistent with the users.
+ours, and a restore keeps that record consistent with the users. A removed user leaves an empty role with its name, by
+which it is recognized if it is created again.
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -24,6 +28,7 @@ from tasks.machines.pki.renewal import host_cert_path
 
 CREATED_ROLE = "etcd-flows/created"
 _CLIENT_ROLE_PREFIX = "etcd-flows/client/"
+_REMOVED_ROLE_PREFIX = "etcd-flows/removed/"
 #: The common name of the certificate that kubeadm gives its API servers, which keep it when a cluster is adopted.
 _KUBEADM_API_SERVER = "kube-apiserver-etcd-client"
 
@@ -167,6 +172,11 @@ class UserChanges:
         return [name for name in names if name in self.wrong_passwords or self._has_other_roles(name)]
 
     @property
+    def ended_users(self) -> list[str]:
+        """The users that have access through an entry or a host that is no longer in the cluster file."""
+        return [name for name in self.changed_users if name not in self.declared]
+
+    @property
     def is_empty(self) -> bool:
         """Whether the cluster matches its file."""
         return self.current == self.target and not self.wrong_passwords
@@ -209,14 +219,14 @@ def diff_users(
     facts: Mapping[str, HostFacts],
     current: AuthSetup,
     match_password: Callable[[str, Secret | None], PasswordMatch],
-    *,
-    keeps_host_users: bool = False,
+    read_newest_users: Callable[[], Mapping[str, frozenset[str]]] = dict,
 ) -> UserChanges:
     """Compare users and roles with the cluster file. A password that can't be read is not compared.
 
     Args:
         match_password: Compares the password of an existing user with one; with None, it only says if there is one.
-        keeps_host_users: Whether to remove only the users of clients that have left the file, and none of a host.
+        read_newest_users: For a restore, returns the roles of the users that the cluster had last. An API server may
+            have a copy of a lost host's certificate, whose name the file does not show; it keeps access that it had.
     """
     declared = declare_users(cluster, facts)
     denied_admins = sorted(
@@ -229,7 +239,13 @@ def diff_users(
     roles = {name: granted for name, granted in current.roles.items() if not name.startswith(_CLIENT_ROLE_PREFIX)}
     roles |= {client_role(name): _list_permissions(client) for name, client in (cluster.clients or {}).items()}
     roles = {ROOT: frozenset[Permission](), CREATED_ROLE: frozenset[Permission](), **roles}
-    users = dict(_list_kept_users(current, {*roles}, keeps_host_users=keeps_host_users))
+    users = dict(_list_users_made_by_hand(current, {*roles}))
+    for name in current.users.keys() - users.keys() - declared.keys():
+        is_api_server = client_role(API_SERVER_CLIENT) in current.users[name] & roles.keys()
+        if is_api_server and read_newest_users().get(name) == current.users[name]:
+            users[name] = current.users[name]
+        else:
+            roles[_REMOVED_ROLE_PREFIX + name] = frozenset()
     wrong_passwords = dict[str, PasswordMatch]()
     for name, user in declared.items():
         if name not in current.users:
@@ -243,12 +259,10 @@ def diff_users(
     return UserChanges(declared, passwords, current, AuthSetup(True, users, roles), wrong_passwords, denied_admins)
 
 
-def _list_kept_users(
-    current: AuthSetup, kept_roles: set[str], *, keeps_host_users: bool
-) -> Iterator[tuple[str, frozenset[str]]]:
+def _list_users_made_by_hand(current: AuthSetup, kept_roles: set[str]) -> Iterator[tuple[str, frozenset[str]]]:
     """Yield the users that stay even if they are not declared, with the roles that they keep."""
     for name, roles in current.users.items():
-        if CREATED_ROLE not in roles or (keeps_host_users and roles <= kept_roles):
+        if CREATED_ROLE not in roles and _REMOVED_ROLE_PREFIX + name not in current.roles:
             # The entry of a client has replaced the user's own roles, so its role root came from there, too.
             ended_entries = (roles - kept_roles) & {client_role(name), client_role(API_SERVER_CLIENT)}
             yield name, (roles & kept_roles) - ({ROOT} if ended_entries else set())

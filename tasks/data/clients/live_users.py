@@ -16,19 +16,25 @@ def is_auth_enabled(state: ClusterState) -> bool:
     return any(view.auth_enabled for view in state.views.values())
 
 
+def is_auth_disabled(state: ClusterState) -> bool:
+    """Whether a member with a quorum has reported that, and none the opposite. Pure."""
+    return any(view.auth_revision for view in state.views.values()) and not is_auth_enabled(state)
+
+
 def read_user_changes(
-    cluster: Cluster, facts: Mapping[str, HostFacts], client: EtcdClient, *, tries_logins: bool = True
+    cluster: Cluster, facts: Mapping[str, HostFacts], client: EtcdClient, *, finds_unwanted_passwords: bool = True
 ) -> UserChanges:
     """Compare a member's users and roles with the cluster file.
 
     Args:
-        tries_logins: Whether to compare passwords. That takes a login for each client, which etcd logs if it fails.
+        finds_unwanted_passwords: Whether to ask if a client with a certificate has a password. That takes a login which
+            always fails, and which etcd logs, and counts as a failed request.
     """
     current = _read_auth_setup(client)
 
     def match_password(user: str, password: Secret | None) -> PasswordMatch:
-        if not tries_logins:
-            return "same" if password else "none"
+        if password is None and not finds_unwanted_passwords:
+            return "none"
         return client.match_password(user, password) if current.is_enabled else "other"  # etcd would not say
 
     return diff_users(cluster, facts, current, match_password)

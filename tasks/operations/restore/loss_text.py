@@ -52,7 +52,8 @@ _AUTH_LINES: dict[AuthLoss, LossLine] = {
     ),
     "reverted": (
         "lost",
-        "changes of users or roles: old passwords and deleted users are valid again, until you repeat these changes",
+        "changes of users or roles: old passwords and deleted users are valid again, until you repeat these changes; "
+        "not those of `clients` in the cluster file",
     ),
     "unknown": ("unknown", "whether users or roles were changed: etcd's authentication has refused etcd-flows"),
 }

@@ -104,7 +104,7 @@ def prepare_restore(state: ClusterState, source: RestoreSource, request: Restore
     comparison = DataComparison() if request.clone else _compare_source(state, source, request, scratch)
     members = _select_members(state, request)
     names = [host.name for host in members.hosts if host.name not in state.lost_hosts]  # its user may have been deleted
-    users = plan_restored_users(state, source, previous_auth)
+    users = plan_restored_users(state, source, previous_auth, scratch)
     file = prepare_snapshot_file(cluster, source, request.leases, scratch, names=names, users=users)
     if not request.creates_cluster and Override.OLD_ENCRYPTION_KEY not in request.accept:
         check_api_servers_can_decrypt(state, source, file.path, file.deleted_keys)

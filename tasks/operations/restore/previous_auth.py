@@ -3,17 +3,21 @@
 A source that can't be read shows nothing: a restore must not depend on it.
 """
 
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from tasks.base.config.cluster import Cluster, Host
 from tasks.base.messages import Message
 from tasks.base.output.progress import emit
+from tasks.data.clients.stored_users import StoredUsers, read_stored_users
 from tasks.data.cluster.state import ClusterState, data_dir_timeline_number, unmanaged_timeline_number
-from tasks.data.snapshots.capture.remote_database import read_remote_database_auth
+from tasks.data.snapshots.capture.remote_database import open_remote_database
 from tasks.data.snapshots.capture.tasks import SavedSnapshot
 from tasks.data.snapshots.catalog import CatalogEntry
-from tasks.data.snapshots.database.contents import read_database_auth
+from tasks.data.snapshots.database.bolt_file import BoltFile
+from tasks.data.snapshots.database.contents import read_auth_status
 from tasks.data.snapshots.download.fetch import download_snapshot
 from tasks.data.snapshots.format.age_keys import load_decryption_keys
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
@@ -47,32 +51,71 @@ def find_serving_auth(state: ClusterState) -> PreviousAuth | None:
     return select_newest_auth(reported, None)
 
 
+def read_previous_users(
+    state: ClusterState, source: RestoreSource, previous: PreviousAuth | None, scratch: Path
+) -> StoredUsers:
+    """Return the users as of the newest known status; none if no readable copy is as new as that."""
+
+    def list_copies(timeline: int) -> Iterator[StoredUsers | None]:
+        if source.timeline == timeline:
+            with BoltFile(source.path) as file:
+                yield read_stored_users(file)
+        for directory in _read_each_data_dir(state, source, read_stored_users):
+            if directory.timeline == timeline:
+                yield directory.content
+        owner, newest = source.others.owner, find_newest_snapshot(source.others.catalogs)
+        if owner and newest and newest.manifest.timeline and newest.manifest.timeline.number == timeline:
+            yield _read_snapshot(owner, newest, scratch, read_stored_users)
+
+    # Revisions of users can be compared only within a timeline. A member that refuses our requests shows none.
+    if previous and previous.status.revision:
+        for users in list_copies(previous.timeline):
+            if users and users.revision >= previous.status.revision:
+                return users
+    return StoredUsers(0, {}, {})
+
+
 def _read_data_dirs(state: ClusterState, source: RestoreSource) -> list[PreviousAuth]:
     """Read the directories in use. etcd commits its database as soon as authentication is enabled or disabled."""
+    directories = _read_each_data_dir(state, source, read_auth_status)
+    return [PreviousAuth(status, "directory", name, timeline) for name, timeline, status in directories]
+
+
+class _DirectoryContent[T](NamedTuple):
+    name: str  # HOST:PATH
+    timeline: int
+    content: T
+
+
+def _read_each_data_dir[T](
+    state: ClusterState, source: RestoreSource, read_file: Callable[[BoltFile], T]
+) -> list[_DirectoryContent[T]]:
+    """Read a few pages of each database that is in use; from its copy on this machine, if there is one."""
     unmanaged = unmanaged_timeline_number(state.facts.values())
     local_databases = {copy.data.where: copy.database for copy in source.others.read_dirs}
     if isinstance(source.unstored, SavedSnapshot):
         local_databases[source.name] = source.unstored.path
 
-    def read(host: Host) -> PreviousAuth | None:
+    def read(host: Host) -> _DirectoryContent[T] | None:
         facts = state.facts[host.name]
         directory = facts.data_dir.in_use
         if directory is None or directory.prepared or directory.replaced:
             return None
         name = f"{host.name}:{directory.path}"
         if name in local_databases:
-            status = read_database_auth(local_databases[name])
+            with BoltFile(local_databases[name]) as file:
+                content = read_file(file)
         elif facts.data_dir.database_bytes:
-            with open_shell(host) as shell:
-                status = read_remote_database_auth(shell, f"{directory.path}/{MEMBER_DB_PATH}")
+            with open_shell(host) as shell, open_remote_database(shell, f"{directory.path}/{MEMBER_DB_PATH}") as file:
+                content = read_file(file)
         else:
             return None
-        return PreviousAuth(status, "directory", name, data_dir_timeline_number(directory, facts, unmanaged))
+        return _DirectoryContent(name, data_dir_timeline_number(directory, facts, unmanaged), content)
 
-    statuses, errors = run_on_hosts(state.cluster.with_only_hosts(state.facts).hosts, in_thread(read))
+    contents, errors = run_on_hosts(state.cluster.with_only_hosts(state.facts).hosts, in_thread(read))
     for name, error in errors.items():
         emit("detail", Message("its authentication setting can't be read: ", error.message), host=name)
-    return [status for status in statuses.values() if status]
+    return [content for content in contents.values() if content]
 
 
 def _read_stores(source: RestoreSource, scratch: Path, *, may_download: bool) -> PreviousAuth | None:
@@ -89,17 +132,20 @@ def _read_stores(source: RestoreSource, scratch: Path, *, may_download: bool) ->
     if newest.id == source.name.partition("@")[0]:
         in_snapshot = AuthStatus(source.contents.auth_enabled, source.contents.auth_revision)
     elif in_snapshot is None and in_changes is None and may_download:
-        in_snapshot = _download_auth(owner, newest, scratch)
+        in_snapshot = _read_snapshot(owner, newest, scratch, read_auth_status)
     return select_stored_auth(newest, in_snapshot, in_changes)
 
 
-def _download_auth(owner: Cluster, entry: CatalogEntry, scratch: Path) -> AuthStatus | None:
-    emit("info", f"fetching {entry.id}, the newest snapshot, to see whether it has authentication enabled")
+def _read_snapshot[T](
+    owner: Cluster, entry: CatalogEntry, scratch: Path, read_file: Callable[[BoltFile], T]
+) -> T | None:
+    emit("info", f"fetching {entry.id}, the newest snapshot, to see who had access")
     path = scratch / f"newest-{entry.id}.db"
     try:
         with suppress(EtcdFlowsError), open_cluster_stores(owner, entry.store) as stores:
             download_snapshot(entry, stores[entry.store], load_decryption_keys(owner.snapshots), path)
-            return read_database_auth(path)
+            with BoltFile(path) as file:
+                return read_file(file)
         return None
     finally:
         path.unlink(missing_ok=True)

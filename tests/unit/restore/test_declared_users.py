@@ -1,16 +1,23 @@
-"""What the plan of a restore says about the users of ``clients``."""
+"""Who has access after a restore with ``clients``, and what its plan says about that."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from tasks.base.config.cluster import Cluster
+from tasks.data.clients.declared_users import diff_users
+from tasks.data.clients.stored_users import StoredUsers, encode_auth_buckets, read_stored_users
 from tasks.data.cluster.state import build_cluster_state
-from tasks.data.snapshots.database.bolt_file import create_empty_bolt_file
+from tasks.data.snapshots.database.bolt_file import BoltFile, create_empty_bolt_file
+from tasks.data.snapshots.database.contents import DatabaseEdits, edit_database, read_database_contents
 from tasks.machines.etcd.members import UNUSED_AUTH, AuthStatus
+from tasks.machines.etcd.users import AuthSetup
 from tasks.operations.restore.auth import PreviousAuth
 from tasks.operations.restore.declared_users import plan_restored_users
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text
 from tests.support.restore.sources import make_source
+from tests.support.snapshots.etcd_tools import create_empty_database
 
 
 @pytest.mark.parametrize(("previous", "is_named"), [(UNUSED_AUTH, True), (AuthStatus(True, 9), False)])
@@ -21,5 +28,44 @@ def test_a_restore_that_closes_an_open_cluster_names_who_loses_access(
     source = make_source(path=tmp_path / "snapshot.db")
     create_empty_bolt_file(source.path)
     state = build_cluster_state(cluster, {}, {}, {}, (), ())
-    users = plan_restored_users(state, source, PreviousAuth(previous, "member", "etcd-01"))
+    users = plan_restored_users(state, source, PreviousAuth(previous, "member", "etcd-01"), tmp_path)
     assert any("LOSE ACCESS" in str(note) for note in users.notes) == is_named
+
+
+CLIENTS = "clients: {app: {admin: true, password: 'env:UNSET_PASSWORD'}, kube-apiserver: {admin: true}}\n"
+REVISION, TIMELINE = 9, 20261101000000
+
+
+def restore_users(
+    earlier: Cluster, cluster: Cluster, previous: PreviousAuth | None, scratch: Path
+) -> tuple[StoredUsers, str]:
+    """Restore the users of an earlier file, where no other copy is left; return the result, and the notes."""
+    path = create_empty_database(scratch / "snapshot.db")
+    setup = diff_users(earlier, {}, AuthSetup(), lambda *_: "none").target
+    edit_database(path, DatabaseEdits(buckets=encode_auth_buckets(setup, {"app": b"hash"}, REVISION)))
+    source = make_source(path=path, contents=read_database_contents(path), timeline=TIMELINE)
+    users = plan_restored_users(build_cluster_state(cluster, {}, {}, {}, (), ()), source, previous, scratch)
+    edit_database(path, DatabaseEdits(buckets=users.buckets))
+    with BoltFile(path) as file:
+        return read_stored_users(file), "\n".join(map(str, users.notes))
+
+
+@pytest.mark.parametrize(
+    ("previous", "is_newest"),
+    [
+        (PreviousAuth(AuthStatus(True, REVISION), "member", "etcd-01", TIMELINE), True),
+        (PreviousAuth(AuthStatus(True, REVISION + 1), "member", "etcd-01", TIMELINE), False),
+        (PreviousAuth(AuthStatus(True, REVISION), "member", "etcd-01", TIMELINE + 1), False),
+        (PreviousAuth(AuthStatus(True, 0), "member", "etcd-01", TIMELINE), False),
+        (None, False),
+    ],
+)
+def test_access_that_the_file_does_not_show_is_restored_only_from_the_newest_users(
+    previous: PreviousAuth | None, is_newest: bool, tmp_path: Path
+) -> None:
+    cluster = load_cluster_text(MINIMAL + CLIENTS)
+    earlier = replace(cluster, hosts=(*cluster.hosts, replace(cluster.hosts[0], name="gone")))
+    users, notes = restore_users(earlier, cluster, previous, tmp_path)
+    assert (users.hashes, "app is LOCKED" in notes) == ({"app": b"hash"} if is_newest else {}, not is_newest)
+    assert ("gone-kube-apiserver-etcd-client" in users.roles) == is_newest
+    assert ("gone-etcdctl" in users.roles, "remove the user gone-etcdctl" in notes) == (False, True)

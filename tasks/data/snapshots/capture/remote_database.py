@@ -9,10 +9,8 @@ from typing import IO, override
 
 from tasks.base.untrusted_input import translate_parse_errors
 from tasks.data.snapshots.database.bolt_file import META_PAGES_BYTES, BoltFile, BoltPage
-from tasks.data.snapshots.database.contents import read_auth_status
 from tasks.data.snapshots.segments.files import parse_record_revision
 from tasks.errors import SnapshotDamaged, SnapshotError
-from tasks.machines.etcd.members import AuthStatus
 from tasks.machines.ssh.download import read_file_range
 from tasks.machines.ssh.shell import Shell
 from tasks.machines.ssh.transfer import TransferRetryPolicy
@@ -23,12 +21,6 @@ _READ_BYTES = 64 << 10
 _MAX_REQUESTS = 64
 
 
-def read_remote_database_auth(shell: Shell, database: str) -> AuthStatus:
-    """Read the status of the authentication; errors are those of :func:`read_remote_database_revision`."""
-    with _open_remote_database(shell, database) as file:
-        return read_auth_status(file)
-
-
 def read_remote_database_revision(shell: Shell, database: str) -> int:
     """Read the revision of the newest record in the database of a stopped member; 0 if it has none.
 
@@ -37,12 +29,13 @@ def read_remote_database_revision(shell: Shell, database: str) -> int:
         HostError: The file can't be read, or the host has failed.
         SnapshotError: This machine has no space for a few pages.
     """
-    with _open_remote_database(shell, database) as file:
+    with open_remote_database(shell, database) as file:
         return parse_record_revision(file.last_key(b"key"))
 
 
 @contextmanager
-def _open_remote_database(shell: Shell, database: str) -> Iterator[BoltFile]:
+def open_remote_database(shell: Shell, database: str) -> Iterator[BoltFile]:
+    """Open a database to read a few of its pages; errors are those of :func:`read_remote_database_revision`."""
     quoted = shlex.quote(database)
     script = f"stat -L -c %s -- {quoted}\nread_file {quoted} count={META_PAGES_BYTES}"
     output = TransferRetryPolicy().run(lambda: shell.run(script, what=f"reading {database}"))
