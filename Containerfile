@@ -7,5 +7,7 @@ RUN --mount=type=bind,target=/src,rw python3 -m venv /opt/etcd-flows \
     && /opt/etcd-flows/bin/pip install --no-cache-dir --constraint /src/constraints.txt /src
 RUN useradd --create-home --uid 1000 etcd-flows
 ENV PATH=/opt/etcd-flows/bin:/usr/local/bin:/usr/bin:/bin
+# In a job, Prefect starts before any code of ours, which would turn off its analytics.
+ENV DO_NOT_TRACK=1
 USER 1000:1000
 WORKDIR /home/etcd-flows

@@ -173,7 +173,6 @@ def use_prefect_api(api: PrefectApi, *, verbose: bool) -> None:
         apply_prefect_settings({"PREFECT_API_URL": api.url, "PREFECT_API_AUTH_STRING": api.auth})
     # If the server is lost, people don't wait for minutes until Prefect gives up recording the run's end.
     os.environ.setdefault("PREFECT_CLIENT_MAX_RETRIES", "2")
-    os.environ.setdefault("DO_NOT_TRACK", "1")
     if verbose:
         show_prefect_log()
     else:

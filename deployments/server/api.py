@@ -154,7 +154,6 @@ def configure_prefect_client() -> str:
         InputError: No API is configured, and none was ever served here; or a proxy variable can't be read.
     """
     check_proxy_variables()
-    os.environ.setdefault("DO_NOT_TRACK", "1")
     os.environ.setdefault("PREFECT_LOGGING_INTERNAL_LEVEL", "CRITICAL")  # that logger has its own handler
     apply_prefect_settings(local_server_settings())
     url: str | None = PREFECT_API_URL.value()

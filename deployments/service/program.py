@@ -124,7 +124,8 @@ def _copy_program(program: Program) -> None:
     write_root_file(directory / "lib" / _PYTHON_NAME / "site-packages/packages.pth", _join_lines(copies))
     for name, entry_point in _COMMANDS.items():
         module, function = entry_point.split(":")
-        lines = (f"#!{directory}/bin/python -I", f"from {module} import {function}", f"{function}()")
+        # The first import turns off Prefect's analytics, also for Prefect's own command.
+        lines = (f"#!{directory}/bin/python -I", "import flows", f"from {module} import {function}", f"{function}()")
         write_root_file(directory / "bin" / name, _join_lines(lines), 0o755)
     # The service can't write bytecode, and uv has not. Some packages have files that are not meant to compile.
     run_system_program(directory / "bin/python", "-I", "-m", "compileall", "-qq", "-j0", directory, check=False)

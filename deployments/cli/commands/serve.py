@@ -275,10 +275,8 @@ def _start_server(options: ServeOptions, server: LocalPrefectServer, auth: str, 
         "PREFECT_API_URL": url,
         "PREFECT_API_AUTH_STRING": auth,
         "PREFECT_SERVER_API_AUTH_STRING": auth,
-        "PREFECT_SERVER_ANALYTICS_ENABLED": "false",
         "PREFECT_SERVER_UI_SHOW_PROMOTIONAL_CONTENT": "false",  # a dialog would cover the pages that we link to
         "PREFECT_SERVER_UI_STATIC_DIRECTORY": str(server.directory / "ui"),
-        "DO_NOT_TRACK": "1",
     }
     print_message(f"starting a Prefect server at {url} (its database is in {server.directory}) ...")
     descriptor = listener.detach()  # stays open until this process ends
