@@ -13,6 +13,7 @@ from deployments.cli.output import print_message
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.ownership import describe_foreign_control
 from tasks.base.config.secrets import SecretRef, resolve_secret
+from tasks.base.local.git_ignore import add_to_gitignore
 from tasks.base.local.output_files import OutputFile, write_output_files
 from tasks.data.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
 from tasks.errors import InputError, Refused
@@ -68,6 +69,7 @@ def set_up_age_key(cluster: Cluster, options: EncryptionOptions) -> AgeKeySetup 
         return None
     file = Path(f"{cluster.name}-age.key")
     is_new = not os.path.lexists(file)
+    add_to_gitignore(file)  # `git init` may follow
     if is_new:
         content = f"{pyrage.x25519.Identity.generate()}\n".encode()
         write_output_files([OutputFile(file, content)], "run this again")

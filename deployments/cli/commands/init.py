@@ -43,6 +43,7 @@ from tasks.base.config.current_cluster import use_cluster
 from tasks.base.config.load import parse_cluster
 from tasks.base.config.snapshots import describe_store_urls, parse_store_location
 from tasks.base.config.values import ClusterName
+from tasks.base.local.git_ignore import add_to_gitignore
 from tasks.base.local.output_files import OutputFile, write_output_files
 from tasks.base.local.state_dir import may_create_files_in
 from tasks.base.local.user import describe_local_user
@@ -88,11 +89,11 @@ class InitReport(Report):
         files = f"{self.file} and of the certificates that it names" if self.is_existing_cluster else self.file
         yield Text(f"Keep a copy of {files} outside your data centre, for a restore from another machine.")
         if self.age_key and self.age_key.is_copied:
-            yield Text(f"That also needs your copy of {self.age_key.file}. Keep that key out of Git.")
+            yield Text(f"That also needs your copy of {self.age_key.file}, which is listed in .gitignore.")
         elif self.age_key:
             yield Text(
-                f"Do the same with {self.age_key.file}, but keep it out of Git: without it, no backup can be restored. "
-                f"Then uncomment `copied_keys` in {self.file}.",
+                f"Do the same with {self.age_key.file}, which is listed in .gitignore: without it, no backup can be "
+                f"restored. Then uncomment `copied_keys` in {self.file}.",
                 "warning",
             )
         elif self.state_dir:
@@ -250,8 +251,11 @@ def _init_from_hosts(
     described_cluster = parse_cluster(render().encode(), file, os.environ).cluster
     client_login = described_cluster.client_login
     parts = zip(CERTIFICATE_FILES.values(), pems, strict=False)
-    with _write_files_unless_refused([OutputFile(Path(f"{name}-{part}"), pem.encode()) for part, pem in parts]):
+    certificate_files = [OutputFile(Path(f"{name}-{part}"), pem.encode()) for part, pem in parts]
+    with _write_files_unless_refused(certificate_files):
         _verify_running_cluster(described_cluster)
+        for certificate_file in certificate_files:
+            add_to_gitignore(certificate_file.path)  # `git init` may follow
         age_key = set_up_age_key(cluster, encryption)
         _write_cluster_file(cluster, file, render(age_key=age_key, kubernetes_keys=kubernetes_keys))
     return InitReport(

@@ -14,6 +14,7 @@ from hashlib import file_digest
 from pathlib import Path
 
 from tasks.base.local.durable import rename_durably
+from tasks.base.local.git_ignore import ignore_if_in_git
 from tasks.base.local.invoking_user import as_invoking_user
 from tasks.base.local.state_dir import write_file_atomically
 from tasks.base.messages import Wording
@@ -89,13 +90,18 @@ def check_output_files(files: Sequence[OutputFile], remedy: Wording) -> dict[Out
 def write_output_files(files: Sequence[OutputFile], remedy: Wording) -> list[Path]:
     """Write the files that differ, in order, each atomically; returns their paths. Their directories must exist.
 
-    All are checked before the first is written, since a new certificate is useless next to the old key.
+    All are checked before the first is written, since a new certificate is useless next to the old key. Git is made to
+    ignore those that only their owner may read.
 
     Raises:
         InputError: See :func:`check_output_files`; or a file can't be written, and the state names those that were.
     """
     written_paths: list[Path] = []
-    for file, replaces in check_output_files(files, remedy).items():
+    pending = check_output_files(files, remedy)
+    for file in files:
+        if not file.mode & 0o077:
+            ignore_if_in_git(file.path)
+    for file, replaces in pending.items():
         try:
             write_file_atomically(file.path, file.content, file.mode, replace=replaces)
         except PkiError as error:
