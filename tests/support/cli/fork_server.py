@@ -247,6 +247,7 @@ def _run_request(launch: dict[str, Any], out: int, err: int) -> None:
         importlib.import_module("tests.support.site.sitecustomize")
     os.environ.clear()
     os.environ.update(launch["env"])
+    importlib.reload(sys.modules["flows"])  # its import sets variables
     tempfile.tempdir = None
     signal.signal(signal.SIGINT, signal.default_int_handler)
     sys.path[0] = launch["cwd"]
