@@ -50,4 +50,8 @@ def drift_findings(state: ClusterState) -> list[Finding]:
     return findings or [Finding.ok("the hosts match the cluster file")]
 
 
-CHECKS = (Check("drift", _comparable_state, drift_findings, error_breaks=(SURVIVES,), blocks=("bootstrap-cluster",)),)
+CHECKS = (
+    Check(
+        "drift", _comparable_state, drift_findings, error_breaks=(SURVIVES,), predicts_refusal_of=("bootstrap-cluster",)
+    ),
+)

@@ -121,19 +121,25 @@ def _is_in_advice(*_: object) -> bool:
 
 
 CHECKS = (
-    Check("replacement/advised", _advised_join, _join_findings, blocks=JOIN_FLOWS, repeats_advice=_is_in_advice),
+    Check(
+        "replacement/advised",
+        _advised_join,
+        _join_findings,
+        predicts_refusal_of=JOIN_FLOWS,
+        repeats_advice=_is_in_advice,
+    ),
     Check(
         "restore/advised",
         _advised_restore,
         _restore_findings,
-        blocks=("disaster-restore",),
+        predicts_refusal_of=("disaster-restore",),
         repeats_advice=_is_in_advice,
     ),
     Check(
         "certificates/advised",
         _advised_renewal,
         _renewal_findings,
-        blocks=("renew-certificates",),
+        predicts_refusal_of=("renew-certificates",),
         repeats_advice=_is_in_advice,
     ),
 )

@@ -32,7 +32,7 @@ CHECKS = (
         replacement_findings,
         error_breaks=(SURVIVES,),
         warning_doubts=(SURVIVES,),
-        blocks=("replace-member",),
+        predicts_refusal_of=("replace-member",),
         needs_idle_hosts=True,
     ),
 )

@@ -73,6 +73,6 @@ CHECKS = (
         _refusal_findings,
         error_breaks=(CAN_BE_RESTORED,),
         warning_breaks=(CAN_BE_RESTORED,),
-        blocks=("disaster-restore",),
+        predicts_refusal_of=("disaster-restore",),
     ),
 )

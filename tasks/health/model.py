@@ -30,7 +30,9 @@ class Check[*Facts]:
         shows: The promise for which its findings of the level ``ok`` are the evidence.
         error_breaks: The promises that are broken while it has an error; likewise the next three.
         skip_withdraws: The promises that are not made if it has left something out.
-        blocks: The flows that are refused while it has an error.
+        predicts_refusal_of: The flows that would refuse to run while it has an error; the advice says so before it
+            names one of them. This refuses nothing: each flow has its own checks.
+        refuses_setup: Whether the preflight refuses a flow while it has an error that was not accepted.
         is_diagnosed: Whether its errors keep the diagnosis from being ``healthy``.
         repeats_advice: Whether a problem says only what the advice says, or ends with the advised command.
         warns_independently: Whether its warnings are news with any diagnosis, despite the two fields before.
@@ -49,7 +51,8 @@ class Check[*Facts]:
     warning_breaks: tuple[PromiseName, ...] = ()
     warning_doubts: tuple[PromiseName, ...] = ()
     skip_withdraws: tuple[PromiseName, ...] = ()
-    blocks: tuple[str, ...] = ()
+    predicts_refusal_of: tuple[str, ...] = ()
+    refuses_setup: bool = False
     is_diagnosed: bool = False
     repeats_advice: Callable[[Finding, Advice, Observation], bool] | None = None
     warns_independently: bool = False
@@ -78,8 +81,7 @@ def preflight_check[*Facts](
     *other_selections: Selection,
 ) -> Check[*Facts]:
     """Declare a check whose errors refuse the flows that set up members, unless the operator accepts them by name."""
-    flows = ("bootstrap-cluster", "add-member", "replace-member")
-    return Check(check_id, reads, judge, selections=("preflight", *other_selections), blocks=flows)
+    return Check(check_id, reads, judge, selections=("preflight", *other_selections), refuses_setup=True)
 
 
 def doctor_check[*Facts](

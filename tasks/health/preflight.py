@@ -82,7 +82,7 @@ def judge_hosts(observation: Observation, accept: Iterable[str] = ()) -> tuple[F
 
 def list_blocking_checks() -> list[str]:
     """Return the names of the preflight checks whose errors refuse a flow, unless the operator accepts them."""
-    return list(dict.fromkeys(check.name for check in select_checks(load_checks(), "preflight") if check.blocks))
+    return list(dict.fromkeys(check.name for check in load_checks() if check.refuses_setup))
 
 
 def member_host_errors(

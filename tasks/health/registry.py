@@ -51,7 +51,7 @@ def run_checks(checks: Iterable[AnyCheck], observation: Observation) -> list[Che
 
 def find_blockers(results: Iterable[CheckResult], flow: str) -> list[Finding]:
     """Return the errors for which the flow with this name would be refused."""
-    return [error for result in results if flow in result.check.blocks for error in result.select("error")]
+    return [error for result in results if flow in result.check.predicts_refusal_of for error in result.select("error")]
 
 
 def judge_subject(check: AnyCheck, facts: Sequence[object]) -> CheckResult:

@@ -138,7 +138,7 @@ CHECKS = (
         host_findings,
         error_breaks=(SURVIVES, CAN_BE_RESTORED),
         warning_doubts=(SURVIVES,),
-        blocks=("replace-member",),
+        predicts_refusal_of=("replace-member",),
         needs_idle_hosts=True,
     ),
     Check(
@@ -147,7 +147,7 @@ CHECKS = (
         connection_findings,
         error_breaks=(SURVIVES,),
         warning_doubts=(SURVIVES,),
-        blocks=("replace-member", "disaster-restore"),
+        predicts_refusal_of=("replace-member", "disaster-restore"),
         needs_idle_hosts=True,
     ),
     Check("client port", healthy_state, client_port_findings, warning_doubts=(SERVES,), needs_idle_hosts=True),

@@ -174,7 +174,7 @@ CHECKS = (
         id="restart/other-tool",
         reads=_foreign_setup,
         error_breaks=(SURVIVES, CAN_BE_RESTORED),
-        blocks=("disaster-restore",),
+        predicts_refusal_of=("disaster-restore",),
     ),
     Check("restart/endpoints", everything, _findings_without_ssh),
 )

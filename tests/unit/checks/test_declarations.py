@@ -29,7 +29,7 @@ from tasks.health.observe import each_host
 
 CHECKS = (
     Check("fan", each_host, lambda host, facts: Finding.error("it has stopped", "replace it"),
-          error_breaks=("survives a failure",), blocks=("upgrade-cluster",)),
+          error_breaks=("survives a failure",), predicts_refusal_of=("upgrade-cluster",)),
 )
 """
 
@@ -38,13 +38,13 @@ def observe_healthy_cluster() -> Observation:
     return Observation(Evidence(make_cluster_state("runs", "runs", "runs")))
 
 
-def test_each_check_has_its_own_id_and_blocks_only_flows_that_exist() -> None:
+def test_each_check_has_its_own_id_and_names_only_flows_that_exist() -> None:
     checks = load_checks("flows.checks")
     assert len({check.id for check in checks}) == len(checks)
-    assert {flow for check in checks for flow in check.blocks} <= FLOWS_BY_NAME.keys()
+    assert {flow for check in checks for flow in check.predicts_refusal_of} <= FLOWS_BY_NAME.keys()
 
 
-def test_a_new_file_is_enough_to_break_a_promise_and_block_a_flow(
+def test_a_new_file_is_enough_to_break_a_promise_and_predict_a_refusal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "further_checks").mkdir()
