@@ -27,7 +27,7 @@ list_checks()
 @cluster_flow(CheckCluster)
 def check_cluster(cluster: Cluster, options: CheckCluster) -> CheckReport:
     with publish_check_failure(cluster):
-        verdict = judge_cluster(inspect_health(cluster), deep=options.deep)
+        verdict = judge_cluster(inspect_health(cluster), deep=options.deep, accept=options.accept)
     verdict = publish_member_metrics(verdict)
     publish_health(verdict, prepare_repair(verdict))
     return CheckReport.from_findings(

@@ -9,7 +9,9 @@ from functools import partial
 from pathlib import Path
 
 import httpx
+from pydantic_core import from_json
 
+from deployments.cli.output import print_message
 from deployments.server.api import LocalPrefectServer, PrefectApi
 from deployments.service.layout import CURRENT_PROGRAM, INSTALLED_COMMAND, SERVICE_HOME
 from deployments.service.system import RESUME_REMEDY, SYSTEM_ENVIRONMENT, ServiceStep, get_service_account
@@ -19,6 +21,7 @@ from flows.declarations.clusters import CheckCluster
 from flows.declarations.deployments import deployment_name
 from tasks.base.config.cluster import Cluster
 from tasks.base.local.durable import rename_durably
+from tasks.base.output.promises import SERVES
 from tasks.base.polling import poll_for
 from tasks.errors import EtcdFlowsError, Refused
 
@@ -82,7 +85,7 @@ def verify_cluster(name: str, cluster: Cluster, *, is_worker: bool) -> None:
         name: The name of the cluster file, without its suffix.
 
     Raises:
-        EtcdFlowsError: One of them has failed.
+        EtcdFlowsError: One of them has failed. A cluster that serves with a broken promise is only reported.
     """
     if is_worker:
         _run_command("deploy", name)
@@ -90,7 +93,13 @@ def verify_cluster(name: str, cluster: Cluster, *, is_worker: bool) -> None:
         _wait_for_registration(api, name)
     if cluster.snapshots.stores:
         _run_command("trigger", SnapshotBackup.flow.name, name)
-    _run_command("trigger", CheckCluster.flow.name, name)
+    try:
+        _run_command("trigger", CheckCluster.flow.name, name)
+    except EtcdFlowsError:
+        if not (broken_names := _list_broken_promises(name)):
+            raise
+        text = f"{name} has broken promises: {', '.join(broken_names)}; checks fail until you follow the advice"
+        print_message(text, "warning", stderr=True)
     if has_receivers(cluster):
         _run_command("test-receivers", name)
 
@@ -109,9 +118,23 @@ def _wait_for_registration(api: PrefectApi, name: str) -> None:
                 return
 
 
+def _list_broken_promises(name: str) -> list[str]:
+    """Empty unless the service's account sees the cluster serve: otherwise, the installation may be at fault."""
+    output = _call_program("status", name, "--json", capture_output=True).stdout
+    clusters = from_json(output).get("clusters", ()) if output else ()
+    states = {promise["name"]: promise["state"] for cluster in clusters for promise in cluster["promises"]}
+    return [promise for promise, state in states.items() if state == "broken"] if states.get(SERVES) == "kept" else []
+
+
 def _run_command(*words: str) -> None:
+    if _call_program(*words).returncode:
+        raise EtcdFlowsError(f"`{' '.join(words)}` has failed, for the reason above", remedy=RESUME_REMEDY)
+
+
+def _call_program(*words: str, capture_output: bool = False) -> subprocess.CompletedProcess[bytes]:
     """Nothing of the operator's environment is passed on, since the schedules will not have it either."""
     environ = SYSTEM_ENVIRONMENT | {name: os.environ[name] for name in ("TERM", "NO_COLOR") if name in os.environ}
     command = [str(INSTALLED_COMMAND), *words]
-    if subprocess.run(command, env=environ, cwd="/", stdin=subprocess.DEVNULL, check=False).returncode:  # noqa: S603
-        raise EtcdFlowsError(f"`{' '.join(words)}` has failed, for the reason above", remedy=RESUME_REMEDY)
+    return subprocess.run(  # noqa: S603
+        command, env=environ, cwd="/", stdin=subprocess.DEVNULL, capture_output=capture_output, check=False
+    )

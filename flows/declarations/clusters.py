@@ -318,7 +318,7 @@ class RotateCa(FlowOptions):
 class CheckCluster(FlowOptions):
     """Check members, data, backups, certificates and disks.
 
-    Exit code 1 if a check finds an error.
+    Exit code 1 if a promise is broken, or if a check finds an error.
     """
 
     flow = FlowInfo(
@@ -336,6 +336,7 @@ class CheckCluster(FlowOptions):
         "the other stalls its clients while it computes a hash. The schedule does this once a day.",
         False,
     )
+    accept: tuple[str, ...] = accept_option(Override.SAME_DISK)
 
 
 class EnableMonitoring(FlowOptions):

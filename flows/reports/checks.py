@@ -136,13 +136,14 @@ class CheckReport(FindingsReport):
 
     @property
     def exit_code(self) -> int:
-        """1 if there is an error, or if something has to be done about the cluster; 0 if there are only warnings."""
-        return 1 if self.verdict == "error" or not self.advice.is_healthy else 0
+        """1 if a promise is broken, there is an error, or the members need something."""
+        is_promise_broken = any(promise.state == "broken" for promise in self.promises)
+        return 1 if is_promise_broken or self.verdict == "error" or not self.advice.is_healthy else 0
 
     @property
     def is_degraded(self) -> bool:
-        """Whether a promise is broken or unknown."""
-        return not all(promise.holds for promise in self.promises)
+        """Whether a promise is unknown."""
+        return any(promise.state == "unknown" for promise in self.promises)
 
     @property
     def artifact_name(self) -> str:

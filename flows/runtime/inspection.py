@@ -36,14 +36,15 @@ def list_checks(*selections: Selection) -> list[AnyCheck]:
 
 
 @report_if_slow("checking the data, the backups and the settings", EARLY_PROGRESS_SECONDS)
-def judge_cluster(observation: Observation, *, deep: bool = False) -> Verdict:
+def judge_cluster(observation: Observation, *, deep: bool = False, accept: tuple[str, ...] = ()) -> Verdict:
     """Read what else the diagnosis rests on, and run all checks of the members and the stores.
 
     Args:
         deep: Compare all data, even if that stalls the clients of a large database.
+        accept: The risks that the operator accepts.
     """
     is_deep = deep and not observation.evidence.lock_owner  # no member is stalled during another run
-    observation = replace(observation, is_deep=is_deep)
+    observation = replace(observation, is_deep=is_deep, accept=accept)
     with ContextThreadPool(2) as pool:
         stores, voters = pool.submit(read_stores, observation), pool.submit(assess_voters, observation)
         data = compare_members(observation)

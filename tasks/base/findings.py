@@ -15,7 +15,7 @@ class Finding:
     """The result of one check."""
 
     level: FindingLevel
-    """`ok`, `warning` (works, but needs attention), `error` (does not work, or will soon fail), `waived` (an error
+    """`ok`, `warning` (works, but needs attention), `error` (does not work, or will soon fail), `waived` (a problem
     that the operator accepted), or `skipped` (what a check has left out; this does not change the verdict)."""
     check: str
     """Short stable name, to accept or filter findings: `clock`, `certificates`."""

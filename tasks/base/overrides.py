@@ -49,3 +49,5 @@ class Override(StrEnum):
     RETIRED_KEY = "retired-key"
     #: Retention removes most of a store's snapshots, or of its changes, at once.
     MASS_REMOVAL = "mass-removal"
+    #: All backups are on a member's own disk, as in a demo.
+    SAME_DISK = "same-disk"

@@ -33,6 +33,7 @@ class Observation:
         catalogs: The catalogs of the stores that could be read, with this cluster's snapshots.
         probes: Only for a preflight; likewise ``connections``, each host's attempts to reach the others.
         is_deep: Compare all data, even if that stalls the clients of a large database.
+        accept: The risks that the operator accepts: the words of ``--accept``.
         known_facts: The result of each :func:`fact` that was read.
     """
 
@@ -43,6 +44,7 @@ class Observation:
     probes: Mapping[str, HostProbe] = field(default_factory=dict)
     connections: Mapping[str, Sequence[ConnectionResult]] = field(default_factory=dict)
     is_deep: bool = False
+    accept: tuple[str, ...] = ()
     known_facts: dict[Callable[..., Any], Any] = field(default_factory=dict)
     fact_locks: dict[Callable[..., Any], threading.Lock] = field(default_factory=dict)
 

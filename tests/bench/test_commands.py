@@ -89,10 +89,13 @@ class Case(NamedTuple):
 
     @property
     def description(self) -> str:
-        return f"`{self.words.replace(' {}', '')}`" + (", after a compaction" if self.after == "compaction" else "")
+        command = self.words.replace(" {}", "").removesuffix(SAME_DISK)
+        return f"`{command}`" + (", after a compaction" if self.after == "compaction" else "")
 
 
-CHECK = Case("check-cluster {}", HASHES)
+#: On loopback, the store is on the members' disk. `status` has no option to accept that.
+SAME_DISK = " --accept same-disk"
+CHECK = Case("check-cluster {}" + SAME_DISK, HASHES)
 BACKUP = Case("snapshot-backup {}", SAVE, after="write")
 FETCH = Case("snapshots fetch {} latest fetched.db", UNPACK)
 DRILL = Case("restore-drill {}", RESTORE)
@@ -101,7 +104,7 @@ RESTORE_PLAN = Case("disaster-restore {} --snapshot latest --plan", OPEN)
 SMALL_CASES = (
     BACKUP._replace(in_prefect=True),
     CHECK._replace(in_prefect=True),
-    Case("status {}", HASHES),
+    Case("status {}", HASHES, exit_code=1),
     Case("validate {}", PARSE),
     Case("doctor {}", STATUS),
     Case("preflight-cluster {}", STATUS),
@@ -225,8 +228,11 @@ def distant_store(mirror: Path, s3: S3Server) -> Situations:
 def cluster_with_ssh(product: ClusterCli) -> Situations:
     """Members on loopback share one machine, so none of their hosts can be off."""
     hosts = product.lab.boot_fresh_hosts(3)
-    product.write_cluster_file(hosts, snapshots=product.snapshot_settings)
+    content = product.write_cluster_file(hosts, snapshots=product.snapshot_settings)
     product.bootstrap()
+    public_key = product.run_ok("key", program=(*CLI, "snapshots")).json["public_key"]
+    content["snapshots"]["signing"] = {"trusted_keys": [public_key]}  # or the check fails
+    product.write(content)
     operator = Operator(product.file, product.environment())
     operator.prepare_data(SMALL_MIB)
     yield "small, SSH", operator, SSH_CASES

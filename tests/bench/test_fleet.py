@@ -36,6 +36,7 @@ from tests.lab.system import wait_until
 from tests.support.bench.fleet import Fleet, run_fleet
 from tests.support.etcd.loopback import run_loopback_cluster
 from tests.support.ports import free_ports
+from tests.support.stores.other_disk import link_to_other_disk
 
 pytestmark = pytest.mark.extended  # a server on PostgreSQL, and schedules in real time
 
@@ -210,6 +211,7 @@ def test_deploy_changes_only_the_edited_cluster_of_a_fleet(site: Fleet) -> None:
 def test_a_fleet_runs_by_schedule(site: Fleet, etcd_release_dir: Path) -> None:
     etcd = site.stack.enter_context(run_loopback_cluster(etcd_release_dir, DEFAULT_ETCD_VERSION, {})).cluster
     login = get_operator_client_files(etcd)
+    site.stack.enter_context(link_to_other_disk(site.root / "backups"))
     for name in NAMES:
         file = write_cluster_file(
             site,

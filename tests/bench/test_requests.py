@@ -4,6 +4,7 @@ Target: at most 40 requests for each command. Before retention removes anything,
 store itself.
 """
 
+import json
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -21,6 +22,7 @@ from tests.support.bench.backup_history import (
 from tests.support.bench.figures import describe_machine, publish_section
 from tests.support.bench.measure import MEASURING, RUNS, Meter
 from tests.support.bench.situations import lose_data
+from tests.support.cli.checks import assert_no_error
 from tests.support.etcd.loopback import CLI, NAMES, LoopbackCluster
 from tests.support.s3.fixtures import running_s3
 from tests.support.s3.proxy import FaultProxy, fault_proxy
@@ -54,7 +56,10 @@ def measure_commands(
 
         def run() -> None:
             result = subprocess.run(argv, cwd=members.root, env=members.environment(), capture_output=True, check=False)
-            assert result.returncode == 0, (result.stdout + result.stderr).decode()
+            if verb == "check-cluster":  # with a long history, a drill is overdue
+                assert_no_error(json.loads(result.stdout), result.returncode)
+            else:
+                assert result.returncode == 0, (result.stdout + result.stderr).decode()
 
         for _ in range(runs):
             if verb == "snapshot-backup":
@@ -70,7 +75,7 @@ def measure_commands(
         )
 
     yield "`snapshot-backup`", measure("snapshot-backup")
-    yield "`check-cluster`", measure("check-cluster")
+    yield "`check-cluster`", measure("check-cluster --json")
     yield "`disaster-restore --snapshot ID --plan`", measure(f"disaster-restore --snapshot {snapshot_id} --plan")
     latest = "disaster-restore --snapshot latest --plan"
     yield f"`{latest}`", measure(latest)

@@ -19,19 +19,19 @@ from tests.support.ports import free_port
 pytestmark = pytest.mark.component
 
 
-def run_command(directory: Path, url: str, name: str) -> Any:
+def run_command(directory: Path, url: str, name: str, *options: str) -> Any:
     file, store = directory / "pg.yaml", directory / "backups"
     store.mkdir(exist_ok=True)
     snapshots = {"stores": [{"name": "local", "directory": str(store)}]}
     file.write_text(yaml.safe_dump({"name": "pg", "endpoints": [url], "snapshots": snapshots}))
-    argv = [*CLI, name, str(file), "--json"]
+    argv = [*CLI, name, str(file), *options, "--json"]
     return json.loads(
         subprocess.run(argv, cwd=ROOT, env={"HOME": str(directory)}, capture_output=True, check=False).stdout
     )
 
 
 def check_backup_promise(directory: Path, url: str) -> tuple[str, str]:
-    promises = run_command(directory, url, "check-cluster")["promises"]
+    promises = run_command(directory, url, "check-cluster", "--accept", "same-disk")["promises"]
     return next((promise["state"], promise["evidence"]) for promise in promises if promise["name"] == "is backed up")
 
 

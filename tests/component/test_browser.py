@@ -61,7 +61,7 @@ def test_a_check_with_broken_promises_is_not_green(ui: PrefectUi, site: DemoSite
     assert read_signs(ui) == "✓✓✓✗✗", "there is no backup yet"
     ui.follow("runs")
     ui.follow(f"check {CLUSTER}")
-    assert ui.read_state() == "Degraded"
+    assert ui.read_state() == "Failed"
     assert "state-failed" in str(ui.state_badge.get_attribute("class"))
     ui.see_in_log("All clusters:")
     ui.follow(site.overview_url)
@@ -168,7 +168,7 @@ def test_a_pause_is_shown_on_the_overview_and_no_backup_is_promised_during_it(ui
 
 def test_a_backup_that_fails_takes_the_ticks_away(ui: PrefectUi, site: DemoSite) -> None:
     for store in ("backups", "offsite"):
-        shutil.rmtree(site.directory / store)
+        shutil.rmtree((site.directory / store).resolve())
     assert start_run(ui, site, BACKUP, {}) in ("Failed", "Refused")
     row = ui.read_overview()
     assert (row["serves"], row["last drill"]) == ("✓", "unknown")
@@ -176,7 +176,7 @@ def test_a_backup_that_fails_takes_the_ticks_away(ui: PrefectUi, site: DemoSite)
     assert "No cluster needs attention" not in ui.text
 
     for store in ("backups", "offsite"):
-        (site.directory / store / CLUSTER).mkdir(parents=True)
+        (site.directory / store / CLUSTER).resolve().mkdir(parents=True)
     for member in DEMO_MEMBERS:
         kill_processes_under(site.directory / member)
     assert start_run(ui, site, BACKUP, {}) == "Failed"

@@ -202,7 +202,7 @@ def test_an_expiring_certificate_is_named_on_every_machine_until_it_is_renewed_o
         issue(members, "billing", "--days", "29")
         shutil.rmtree(members.root / "operator/certificates")  # as on a colleague's machine
 
-        first, second = list_problems(members.run("check-cluster"), "certificates")
+        first, second = list_problems(members.check_members(), "certificates")
         assert "api server" in first["text"]
         assert "'api server' --for kubernetes --days 20" in first["text"] + first["remedy"]
         assert "billing --dismiss" in second["remedy"]
@@ -212,7 +212,7 @@ def test_an_expiring_certificate_is_named_on_every_machine_until_it_is_renewed_o
 
         issue(members, "api server", "--for", "kubernetes")
         members.run("client-certificate", "billing", "--dismiss")
-        assert list_problems(members.run("check-cluster"), "certificates") == []
+        assert list_problems(members.check_members(), "certificates") == []
         assert "api server" in members.run("client-certificate", "other", "--dismiss", code=2)["errors"][0]["remedy"]
 
         for stage in ("trust", "issue"):

@@ -40,7 +40,7 @@ def assert_chain_ends_at_the_company(members: LoopbackCluster, reader: DocsRunne
             assert client.status().member_id
     urls = tuple(host.client_url for host in cluster.hosts)
     assert find_responding_urls(urls, cluster.pki.state_dir / "ca.crt") == urls
-    assert [finding for finding in members.run("check-cluster")["findings"] if finding["level"] == "error"] == []
+    assert [finding for finding in members.check_members()["findings"] if finding["level"] == "error"] == []
 
 
 def test_bootstrap_renewal_and_rotation_work_with_an_intermediate_ca(members: LoopbackCluster) -> None:

@@ -162,7 +162,7 @@ def test_the_alarm_is_only_cleared_if_the_members_agree_again(etcd_release_dir: 
         assert shlex.split(report["command"])[1:] == ["etcdctl", str(members.file), "--", "alarm", "disarm"]
         members.etcdctl(NAMES[0], "alarm disarm")
         assert_repaired(members)
-        assert members.run("check-cluster")["diagnosis"] == "healthy"
+        members.check_members()
 
 
 def run_advised_etcdctl_commands(members: LoopbackCluster) -> list[str]:

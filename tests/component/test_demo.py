@@ -45,6 +45,8 @@ _EXPECTED_STEPS = (
     r"lost +whatever was written after",
     r"clients could write",
     r"All 200 keys are back on all members",
+    r"\$ etcd-flows check-cluster \S+ --accept same-disk",
+    r"demo: healthy",
 )
 
 
@@ -140,7 +142,7 @@ def _read_until(demo: subprocess.Popen[str], text: str) -> str:
 def test_the_demo_shows_all_steps_briefly_with_a_current_etcd(etcd_release_dir: Path) -> None:
     output = _run_demo(etcd_release_dir)
     assert f"  {DEFAULT_ETCD_VERSION}  " in output
-    assert "--accept" not in output
+    assert re.findall(r"--accept (\S+)", output) == ["same-disk"]
 
 
 @pytest.mark.extended  # the test before, with another etcd
@@ -150,7 +152,7 @@ def test_without_a_download_the_demo_runs_with_the_etcd_of_debian(tmp_path: Path
     output = _run_demo(tmp_path / "no-mirror")
     assert output.count("no-mirror does not exist") == 1
     assert "the etcd of Debian" in output
-    assert "--accept" not in output
+    assert re.findall(r"--accept (\S+)", output) == ["same-disk"]
 
 
 def test_without_a_download_an_installed_etcd_becomes_the_release(

@@ -224,7 +224,7 @@ def test_an_etcd_that_is_too_old_is_refused_with_the_advice_to_upgrade_etcd(oper
         write_endpoints_file(operator, url)
         outputs = (
             operator.run("init", "prod-a", "--backups", "backups", code=2),
-            operator.run("check-cluster", "by-hand"),
+            operator.run("check-cluster", "by-hand", code=1),  # it has no backup
         )
     for output in outputs:
         assert "etcd 3.4.23 is too old for etcd-flows" in output

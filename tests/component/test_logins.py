@@ -17,6 +17,7 @@ from tasks.data.snapshots.segments.files import parse_segment_key
 from tasks.machines.etcd import watch
 from tasks.machines.etcd.client import connect_etcd
 from tests.lab.system import wait_until
+from tests.support.cli.checks import has_no_error
 from tests.support.cli.outputs import assert_matches_schema
 from tests.support.etcd.loopback import CLI, ROOT
 from tests.support.existing_clusters.secured_etcd import SecuredEtcd, Transport, run_secured_etcd
@@ -104,7 +105,9 @@ def test_init_backup_drill_check_and_undo_work_wherever_etcdctl_does(
         assert "etcd-flows snapshot-backup prod-a.yaml" in shell.init()
         shell.run("snapshot-backup")
         shell.run("restore-drill")
-        findings = shell.run("check-cluster", code=0 if transport == "http" else 1)["findings"]
+        report = shell.run("check-cluster", code=1)  # the age key has no copy
+        findings = report["findings"]
+        assert has_no_error(report) == (transport == "http")
         failed_checks = {finding["check"] for finding in findings if finding["level"] == "error"}
         assert failed_checks <= {"certificates"}, "they are valid for a day"
         assert [finding["level"] for finding in findings if finding["check"] == "voters"] == ["ok"]

@@ -36,6 +36,7 @@ from tests.support.prefect.names import find_deployment_names
 from tests.support.prefect.webhooks import SAVE_BLOCK, Webhook
 from tests.support.processes import process_tree
 from tests.support.snapshots.store_builder import KEY, TRUSTED
+from tests.support.stores.other_disk import link_to_other_disk
 
 pytestmark = pytest.mark.component
 
@@ -195,8 +196,7 @@ class ServeSite:
                 "stores": [{"name": "local", "directory": str(self.directory / "backups")}],
             },
         }
-        for subdirectory in ("clusters", "backups"):
-            (self.directory / subdirectory).mkdir(exist_ok=True)
+        (self.directory / "clusters").mkdir(exist_ok=True)
         (self.directory / "clusters" / f"{name}.yaml").write_text(yaml.safe_dump(document))
 
 
@@ -264,7 +264,8 @@ def site(etcd_release_dir: Path) -> Iterator[ServeSite]:
     site = ServeSite(directory, free_ports(1)[0], Secrets())
     site.write_cluster("alpha", etcd_release_dir, "0 */6 * * *")
     try:
-        yield site
+        with link_to_other_disk(directory / "backups"):
+            yield site
     finally:
         if site.process and site.process.poll() is None:
             site.stop()
@@ -513,7 +514,7 @@ def exercise_serve(site: ServeSite, etcd_release_dir: Path) -> None:
     assert deploy_result.returncode == 0, deploy_result
     assert {*assert_matches_schema("deploy", deploy_result.stdout)["automations"].values()} == {"change", "keep"}
     assert site.run("deploy", "--notify", "custom-webhook/nobody").returncode == 2
-    (site.directory / "backups/alpha").rename(site.directory / "elsewhere")
+    (site.directory / "backups/alpha").rename(site.directory / "backups/elsewhere")
     (site.directory / "backups/alpha").write_text("a file where the store was")
     assert site.trigger("snapshot-backup", "alpha")["code"] == 1
     # Runs of the command line send the same events, for a fifth of the CPU time of a worker's.

@@ -1,6 +1,7 @@
 """A member's server certificate as ``client_certificate``: its name never gets the role root, and backups go on."""
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -16,8 +17,8 @@ def format_login(directory: Path | str, name: str) -> str:
     return f"client_certificate: {{{files}}}\n"
 
 
-def list_remedies(members: LoopbackCluster, code: int = 0) -> list[str]:
-    findings = members.run("check-cluster", code=code)["findings"]
+def list_remedies(report: dict[str, Any]) -> list[str]:
+    findings = report["findings"]
     return [item["remedy"] for item in findings if item["check"] == "users" and item["level"] == "warning"]
 
 
@@ -37,7 +38,7 @@ def test_clients_are_applied_with_the_operators_certificate(etcd_release_dir: Pa
         members.run("bootstrap-cluster", "--confirm", "demo")
         assert NAMES[0] not in members.etcdctl(NAMES[0], "user list").split()
         members.run("snapshot-backup")
-        (remedy,) = list_remedies(members)
+        (remedy,) = list_remedies(members.check_members())
         assert "remove client_certificate" in remedy
 
 
@@ -56,5 +57,5 @@ def test_another_tools_cluster_is_advised_to_use_a_password(tmp_path: Path, etcd
             etcd.etcdctl("user", "add", name, "--no-password")
             etcd.etcdctl("user", "grant-role", name, "root")
             members.run("snapshot-backup")
-            remedies = list_remedies(members, code=1)  # these certificates expire tomorrow
+            remedies = list_remedies(members.run("check-cluster", code=1))  # these certificates expire tomorrow
             assert ["client_login" in remedy for remedy in remedies] == [True] * is_server

@@ -1,5 +1,6 @@
 """With a web proxy in the worker's environment, downloads and stores use it, and nothing else does."""
 
+import json
 import os
 import socketserver
 import subprocess
@@ -20,6 +21,7 @@ from tasks.base.proxy import PROXY_VARIABLES, exempt_from_proxy
 from tasks.operations.monitoring.prometheus import render_prometheus_files
 from tests.lab import releases
 from tests.lab.system import wait_until
+from tests.support.cli.checks import has_no_error
 from tests.support.cli.cluster_cli import ROOT
 from tests.support.config.cluster_files import load_cluster_text
 from tests.support.etcd.loopback import CLI
@@ -76,7 +78,9 @@ def start(directory: Path, proxy: WebProxy, command: str, **settings: Any) -> su
     return subprocess.Popen([*CLI, *command.split()], cwd=directory, env=environ | proxy.variables)
 
 
-def test_members_and_temporary_members_are_reached_directly(tmp_path: Path, proxy: WebProxy, etcd: SecuredEtcd) -> None:
+def test_members_and_temporary_members_are_reached_directly(
+    tmp_path: Path, proxy: WebProxy, etcd: SecuredEtcd, capfd: pytest.CaptureFixture[str]
+) -> None:
     mirror = releases.ensure_mirror([DEFAULT_ETCD_VERSION])
     (tmp_path / "backups").mkdir()
     settings = {
@@ -87,8 +91,12 @@ def test_members_and_temporary_members_are_reached_directly(tmp_path: Path, prox
     etcd.etcdctl("put", "key", "value")
     other_name = etcd.variables["ETCDCTL_ENDPOINTS"].replace("127.0.0.1", ANY_ADDRESS)
     etcdctl = f"etcdctl k -- --endpoints={other_name} get key"
-    for command in ("snapshot-backup k", "restore-drill k", "check-cluster k", etcdctl):
+    for command in ("snapshot-backup k", "restore-drill k", etcdctl):
         assert (start(tmp_path, proxy, command, **settings).wait(120), proxy.requests) == (0, [])
+    capfd.readouterr()
+    start(tmp_path, proxy, "check-cluster k --json", **settings).wait(120)
+    assert proxy.requests == []
+    assert has_no_error(json.loads(capfd.readouterr().out))
 
 
 @pytest.mark.parametrize("kind", ["download", "s3", "azure"])

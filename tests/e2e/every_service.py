@@ -255,5 +255,5 @@ def test_prefect_is_upgraded_and_rolled_back(
     switch("roll back server", "etcd-flows")
     assert oldest < wait_for_backup(OLDER)
     for machine in workers:
-        machine.run_cli("check-cluster", "prod-a")
+        machine.check_members()
         assert machine.host.read(key) == newer_than_the_copy

@@ -158,7 +158,7 @@ def check_untrusted_etcdctl_is_no_lost_quorum(adoption: AdoptableCluster) -> Non
     assert (refusal.code, "could not be asked" in refusal.output) == (3, True), refusal.output
     for host in adoption.hosts:
         host.exec(report["details"][0].partition("run on the host: ")[2])
-    adoption.product.run_ok("check-cluster")
+    adoption.product.check_members()
 
 
 def check_database_of_root_is_given_back(adoption: AdoptableCluster) -> None:
@@ -169,7 +169,7 @@ def check_database_of_root_is_given_back(adoption: AdoptableCluster) -> None:
     assert report["headline"] == f"etcd does not start on {host.name}: its files belong to root.", join_advice(report)
     host.exec(report["steps"][0]["text"].split("`")[1])
     assert product.run_printed_command(report["command"]).code == 0
-    product.run_ok("check-cluster")
+    product.check_members()
 
 
 def check_replaced_host_ends_the_adoption(adoption: AdoptableCluster) -> None:
@@ -188,7 +188,7 @@ def check_replaced_host_ends_the_adoption(adoption: AdoptableCluster) -> None:
     assert f"Set up etcd on {host.name}" in join_advice(product.run("check-cluster").json)
     host.exec(f"mv /root/{adoption.unit} {unit}; systemctl daemon-reload")
     assert [command.split()[1] for command in product.follow_advice()] == ["replace-member"]
-    product.run_ok("check-cluster")
+    product.check_members()
     assert len(adoption.members().splitlines()) == len(members.splitlines())
 
 

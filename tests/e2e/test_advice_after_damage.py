@@ -37,7 +37,7 @@ def trio(lab: Lab, make_product: MakeProduct) -> RunningCluster:
 def follow_advice(trio: RunningCluster) -> list[str]:
     """Follow the advice, assert that the cluster is healthy then, and return the names of the flows."""
     commands = trio.product.follow_advice()
-    trio.product.run_ok("check-cluster")
+    trio.product.check_members()
     assert_healthy(trio.hosts)
     return [command.split()[1] for command in commands]
 
@@ -133,4 +133,4 @@ def test_the_first_advice_for_a_single_member_with_an_unusable_log_restores_all_
     restore = product.run_printed_command(report["command"])
     assert restore.code == 0, restore.output
     assert etcdctl(host, "get k --prefix") == keys
-    product.run_ok("check-cluster")
+    product.check_members()

@@ -173,7 +173,7 @@ def test_clock_drift_and_stale_checks_fire_their_alerts(site: MonitoredCluster) 
     wait_until_firing(site, "EtcdClockDrift", member=host.name)
     wait_until_firing(site, "EtcdFlowsStale", member=host.name)
     host.exec("rm /usr/local/bin/date")
-    site.product.run_ok("check-cluster")
+    site.product.check_members()
     wait_until_resolved(site, "EtcdClockDrift", "EtcdFlowsStale")
 
 

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from tests.lab.hosts import LabHost
+from tests.support.cli.checks import has_no_error
 from tests.support.cli.cluster_cli import CliResult, ClusterCli, assert_healthy
 from tests.support.leaks.canaries import (
     SAMPLES,
@@ -142,7 +143,8 @@ def test_no_secret_leaks_into_output_processes_journals_or_files(
             operator.run("check-cluster"),
             operator.run("destroy-cluster", "--plan"),
         ]
-    assert [run.code for run in runs] == [1, 0, 0, 0], runs
+    assert [run.code for run in runs] == [1, 0, 1, 0], runs
+    assert has_no_error(runs[2].json), "the check has failed only because there is no backup"
     assert_healthy(hosts[:2])
     assert "DEBUG" in runs[1].stderr, "Prefect and paramiko said all they can"
 

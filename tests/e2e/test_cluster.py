@@ -10,6 +10,7 @@ from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import wait_until
+from tests.support.cli.checks import list_broken_promises
 from tests.support.cli.cluster_cli import (
     PRODUCT_PATHS,
     CliResult,
@@ -164,8 +165,9 @@ def test_a_client_without_a_certificate_is_refused(built_cluster: BuiltCluster) 
 
 def test_check_reports_no_problem(built_cluster: BuiltCluster) -> None:
     before = [describe_tree(host, "/etc", "/opt", "/usr/local", "/var/lib/etcd-flows") for host in built_cluster.hosts]
-    answer = built_cluster.product.run_ok("check-cluster").json
-    assert (answer["ok"], answer["cluster"], answer["verdict"]) == (True, "prod-a", "warning"), "no store"
+    answer = built_cluster.product.check_members().json
+    assert (answer["ok"], answer["cluster"], answer["verdict"]) == (False, "prod-a", "warning"), "no store"
+    assert list_broken_promises(answer) == ["is backed up", "can be restored"]
     assert {frozenset(finding) for finding in answer["findings"]} == {
         frozenset({"level", "check", "host", "text", "remedy"})
     }

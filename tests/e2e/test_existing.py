@@ -353,7 +353,7 @@ def test_an_existing_unit_is_restored_and_repaired_without_changing_its_setup(
     assert external.value("kept") == ["before"] * 3
     external.assert_unchanged()
     unit = layout.unit
-    findings = external.product.run_ok("check-cluster").json["findings"]
+    findings = external.product.check_members().json["findings"]
     assert "latency" in {finding["check"] for finding in findings}, "its metrics are read, on whichever port"
     hosts[1].exec(f"systemctl kill -s KILL {unit}; systemctl stop {unit}; find {layout.data} -mindepth 1 -delete")
     for survivor in (hosts[0], hosts[2]):

@@ -49,7 +49,7 @@ def assert_api_works_now(node: ExternalCluster) -> None:
     """Assert that the API works immediately: the run that has just ended has waited for it."""
     word = node.hosts[0].exec(f"{kubernetes.KUBECTL} get secret password -o jsonpath={{.data.word}}")
     assert base64.b64decode(word) == b"sesame"
-    findings = node.product.run_ok("check-cluster").json["findings"]
+    findings = node.product.check_members().json["findings"]
     assert [finding["level"] for finding in findings if finding["check"] == "kubernetes"] == ["ok"]
 
 

@@ -18,6 +18,7 @@ from tests.lab.hosts import LabHost
 from tests.lab.kubernetes import KUBECTL, PAUSE_IMAGE, UPGRADE_OPTIONS, Release
 from tests.lab.lab import Lab
 from tests.lab.system import run
+from tests.support.cli.checks import has_no_error
 from tests.support.cli.cluster_cli import CLI, KILLED_CLI, ClusterCli, find_leftovers
 from tests.support.cli.docs_runner import DocsRunner
 from tests.support.cli.fixtures import MakeProduct
@@ -170,7 +171,8 @@ def test_the_guide_leads_to_a_working_cluster_whose_pods_keep_running(
     assert kubectl(new_first, query) == "0"
     assert len(processes & set(worker.exec("pidof sleep").split())) >= 2, "its sandbox and its container"
     reader.run_chapter("4.")
-    reader.run_commands("etcd-flows check-cluster found/cluster.yaml")
+    check = reader.run_commands("! etcd-flows check-cluster found/cluster.yaml --json 2>/dev/null")
+    assert has_no_error(json.loads(check)), "it fails only because the new signing key is not listed yet"
     assert reader.skipped_commands() == []
 
 

@@ -86,7 +86,8 @@ def write_until_stored(cluster: RunningCluster) -> None:
 def test_a_changed_value_is_never_called_healthy(cluster: RunningCluster) -> None:
     product, hosts = cluster.product, cluster.hosts
     corrupt_value(hosts[1])
-    output = product.run_ok("check-cluster", as_json=False).stdout
+    product.check_members()
+    output = product.run("check-cluster", as_json=False).stdout
     assert "healthy" not in output
     assert "the members' data was not compared" in output
     assert "--deep" in output

@@ -146,7 +146,7 @@ def test_a_rerun_has_nothing_to_do(site: MonitoredCluster) -> None:
 def test_metrics_of_the_flows_reach_prometheus(site: MonitoredCluster) -> None:
     """check-cluster writes it on the monitoring host over SSH, where node_exporter reads it."""
     site.product.run_ok("snapshot-backup")
-    check_report = site.product.run_ok("check-cluster").json
+    check_report = site.product.check_members().json
     assert "the result of this run is not reported to Prometheus" not in json.dumps(check_report)
     expiry_metric = 'etcd_flows_certificate_not_after_timestamp_seconds{cluster="prod-a"}'
     names = {host.name for host in site.hosts} | {site.monitoring_host.address}  # Prometheus has one, too

@@ -42,7 +42,7 @@ def test_the_cluster_is_healthy_and_matches_its_file(cluster: RunningCluster) ->
     hosts[0].exec(f"HTTPS_PROXY={PROXY} /usr/local/bin/etcdctl endpoint health --cluster")
     hosts[2].exec(". /etc/etcd/etcdctl.env && /opt/bin/etcdctl put key value")
     product.run_ok("snapshot-backup")
-    findings = product.run_ok("check-cluster").json["findings"]
+    findings = product.check_members().json["findings"]
     assert [finding["level"] for finding in findings if finding["check"] == "drift"] == ["ok"]
 
 

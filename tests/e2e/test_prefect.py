@@ -34,7 +34,7 @@ def test_flows_work_with_a_live_a_dead_and_no_prefect_server(
     assert serverless_run.json["applied"] is True
     assert_healthy([host])
 
-    dead = product.run_ok("check-cluster", PREFECT_API_URL="http://127.0.0.1:9/api")
+    dead = product.check_members(PREFECT_API_URL="http://127.0.0.1:9/api")
     assert "http://127.0.0.1:9/api does not respond" in dead.stderr
     assert dead.json["verdict"] == "warning", "there is no store"
 

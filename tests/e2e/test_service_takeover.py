@@ -131,7 +131,7 @@ def test_the_schedules_go_on_and_no_member_restarts(site: Site) -> None:
     site.machine.run_cli("bootstrap-cluster", "prod-a")
     assert json.loads(site.machine.run_cli("bootstrap-cluster", "prod-a", "--plan", "--json"))["plan"]["empty"]
     site.wait_for_scheduled_backup()
-    site.machine.run_cli("check-cluster", "prod-a")
+    site.machine.check_members()
     assert [main_pid(member) for member in site.members] == site.processes
 
 

@@ -74,6 +74,7 @@ def test_a_new_user_gets_encrypted_backups_and_a_test_message_also_after_a_kill(
     )
     output = machine.run(install)
     assert "http://127.0.0.1:4200" in output
+    assert "prod-a has broken promises: can be restored" in output, "the age key has no copy"
     assert site.sink.pages or site.sink.received
     assert len(host.exec(f"ls {STORE}/prod-a/data/*/*.age").split()) == 2, "the user's backup, and the service's"
     assert machine.run("readlink prod-a.yaml; find backups .local -type f").split() == [FILE]

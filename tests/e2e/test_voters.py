@@ -71,7 +71,7 @@ def test_the_advice_on_a_removed_voter_ends_with_a_cluster_that_survives_a_failu
         result = product.run_printed_command(*list_alternatives(report))
     assert result.code == 0, result.output
 
-    findings = product.run_ok("check-cluster").json["findings"]
+    findings = product.check_members().json["findings"]
     assert [finding["level"] for finding in findings if finding["check"] == "voters"] == ["ok"]
     second.exec("systemctl stop etcd")
     wait_until("two members accept writes", lambda: accepts_writes(first), 30)

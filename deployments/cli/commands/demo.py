@@ -32,6 +32,7 @@ from tasks.base.config.yaml_reader import format_yaml_value
 from tasks.base.messages import NO_CLUSTER, Command, Message
 from tasks.base.output.blocks import CommandLine, Headline, Verbatim
 from tasks.base.output.errors import render_error
+from tasks.base.overrides import Override
 from tasks.base.polling import poll_for
 from tasks.data.snapshots.format.signing import format_public_key, load_or_create_signing_key
 from tasks.errors import EtcdFlowsError, InputError
@@ -77,6 +78,7 @@ class Demo:
         self._undo_deletion()
         self._lose_all_members()
         self._restore(keys)
+        self._check()
 
     def run_command(self, verb: str, *options: str, code: int = 0, paragraphs: Sequence[int] = (0,)) -> None:
         """Print a command of etcd-flows, run it, and print parts of its report.
@@ -179,6 +181,11 @@ class Demo:
                 raise EtcdFlowsError(f"{name} does not have all {keys} keys", remedy=f"see the logs in {self.root}")
         print_message(f"All {keys} keys are back on all members: no client wrote after that backup.", "ok")
 
+    def _check(self) -> None:
+        _print_title("Check the cluster")
+        print_message("The demo's backups are on the members' own disk, so the check fails unless that is accepted:")
+        self.run_command("check-cluster", "--accept", Override.SAME_DISK, paragraphs=(0, 1))
+
     def _write_keys(self, member: str, prefix: str) -> None:
         """Write keys in one transaction, as soon as there is a leader."""
         puts = "\n".join(f"put {prefix}/{number:03} paid" for number in range(_KEY_COUNT))
@@ -243,7 +250,6 @@ def _run_with_ui(demo: Demo) -> None:
         print_blocks([CommandLine(f"cat {shlex.quote(str(server.auth_file))}", login)])
         demo.environment |= server.client_settings()
         demo.run_scenario()
-        demo.run_command("check-cluster")  # so that the newest check in the UI is not the one after the kill
         _print_title("Look around")
         print_message(f"The cluster's state, with links to its snapshots, runs and forms: {server.find_overview_url()}")
         print_message(f"Runs, with their graphs and reports: {format_ui_link(server.url, 'runs')}")

@@ -143,7 +143,7 @@ def _to_json_default(default: Any) -> Any:
 
 #: Names of states by exit code; ``etcd-flows trigger`` converts them back.
 STATE_NAMES_BY_EXIT_CODE = {1: "Failed", 2: "BadInput", 3: "Refused"}
-#: Name of the state of a check that has exit code 0, although a promise does not hold.
+#: Name of the state of a check that has exit code 0, although a promise is unknown.
 DEGRADED_STATE = "Degraded"
 
 

@@ -112,9 +112,9 @@ def test_the_remedy_repairs_a_member_with_different_data(scraped: ScrapedCluster
     wait_until_resolved(scraped, "EtcdCorrupt")
     members.etcdctl(first, "put other y")
     assert "good-value" in members.etcdctl(damaged, "get precious --consistency=s")
-    assert f"has outvoted the data of {damaged}" in str(members.run("check-cluster")["findings"])
+    assert f"has outvoted the data of {damaged}" in str(members.check_members()["findings"])
     members.run("snapshot-backup", "--accept", "current-data")
-    assert "outvoted" not in str(members.run("check-cluster")["findings"])
+    assert "outvoted" not in str(members.check_members()["findings"])
 
 
 def test_the_remedy_repairs_members_reset_to_an_old_image(scraped: ScrapedCluster) -> None:
@@ -197,7 +197,7 @@ def test_the_remedy_frees_a_disk_with_data_of_replaced_members(scraped: ScrapedC
     members.run("replace-member", *advised_command[3:])
     with (small_disk / "other").open("wb") as filler:
         os.posix_fallocate(filler.fileno(), 0, shutil.disk_usage(small_disk).free - 1000 * _MIB)
-    findings = members.run("check-cluster")["findings"]
+    findings = members.check_members()["findings"]
     assert [finding["level"] for finding in findings if finding["check"] == "disk"].count("warning") == 1
     scraped.prometheus.wait_until(lambda: is_critical(scraped, "EtcdDiskFull"), 60)
     members.run("snapshot-backup")

@@ -54,7 +54,7 @@ def test_a_backup_a_check_and_a_drill_publish_metrics(scraped: ScrapedCluster) -
     assert query_value(scraped, "snapshot_database_bytes", local) == manifest["db_bytes"]
     assert query_value(scraped, "snapshot_level", local) == 1
     assert query_value(scraped, "drill_success") is None
-    members.run("check-cluster")
+    members.check_members()
     drill_report = members.run("restore-drill")
     assert_event_received(scraped.recorder, "etcd-flows.drill.completed", backup["snapshot"])
     server.wait_until(lambda: query_value(scraped, "snapshot_level", local) == 3)
@@ -241,7 +241,7 @@ def test_a_backup_succeeds_although_its_metrics_cannot_be_written(scraped: Scrap
         backup = scraped.members.run("snapshot-backup", code=0)
         assert re.search("could not write .*: No such file", backup["metrics_error"])
         assert "the result of this run is not reported to Prometheus" in backup["stderr"]
-        findings = scraped.members.run("check-cluster")["findings"]
+        findings = scraped.members.check_members()["findings"]
         assert [finding["level"] for finding in findings if finding["check"] == "metrics"] == ["warning"]
     finally:
         moved_dir.rename(directory)
@@ -262,7 +262,7 @@ def test_lost_keys_are_an_alert_and_a_warning_of_the_drill_until_the_pin_is_remo
     assert f"--from {snapshot_id}" in warning
 
     members.run("unpin", snapshot_id, program=(*CLI, "snapshots"))
-    members.run("check-cluster")
+    members.check_members()
     wait_until_resolved(scraped, "EtcdKeysLost")
     assert members.run("restore-drill", code=0)["warnings"] == []
 

@@ -52,7 +52,7 @@ def scraped(
 def test_remedies_end_the_alerts_about_missing_checks_and_expiring_certificates(scraped: ScrapedCluster) -> None:
     members = scraped.members
     wait_until_firing(scraped, "EtcdFlowsSilent")
-    members.run("check-cluster")
+    members.check_members()
     wait_until_resolved(scraped, "EtcdFlowsSilent")
     wait_until_firing(scraped, "EtcdCertificateEnds", "EtcdCaEnds", "EtcdBackupMissing")
     members.run("renew-certificates")
@@ -99,7 +99,7 @@ def test_the_remedy_ends_the_alert_about_a_backup_dated_in_the_future(scraped: S
             revision_max=1,
             raft_index=catalog.entries[0].manifest.raft_index,
         )
-    members.run("check-cluster")
+    members.check_members()
     wait_until_firing(scraped, "EtcdBackupOfFuture")
     members.run("snapshot-backup")
     members.run("prune-snapshots", "--remove", future_snapshot.id)

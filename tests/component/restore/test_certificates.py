@@ -70,4 +70,4 @@ def test_unusable_certificates_are_reported_and_the_advice_repairs_them(
     assert all(finding in error["text"] for error in errors), errors
     verb, _, *words = shlex.split(report["command"])[1:]
     members.run(verb, *words)
-    assert members.run("check-cluster")["diagnosis"] == "healthy"
+    members.check_members()

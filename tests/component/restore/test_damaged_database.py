@@ -40,7 +40,7 @@ def test_a_member_that_crashes_on_its_database_is_restored_from_its_log(
         assert "page" in report["details"][0].lower(), join_advice(report)
         _, flow, _, *words = shlex.split(report["command"].removesuffix(" --plan"))
         members.run(flow, *words, "--confirm", "demo")
-        assert members.run("check-cluster")["diagnosis"] == "healthy"
+        members.check_members()
         assert members.etcdctl(NAMES[0], "get key/ --prefix --keys-only").count("key/") == 21
 
 
@@ -77,6 +77,6 @@ def test_writes_after_the_backup_are_salvaged_as_offered_and_restored_only_by_na
             assert (backup in plan, snapshot in plan, "SALVAGED" in plan) == (True, False, False), plan
         assert "SALVAGED" in json.dumps(members.run("disaster-restore", "--snapshot", snapshot, "--plan"))
         members.run("disaster-restore", "--snapshot", snapshot, "--confirm", "demo")
-        assert members.run("check-cluster")["diagnosis"] == "healthy"
+        members.check_members()
         stored = json.loads(members.etcdctl(NAMES[0], "get key/ --prefix --keys-only -w json"))
         assert (stored["count"], stored["header"]["revision"] > 1_000_000_000) == (20, True)

@@ -39,7 +39,7 @@ def run_last_command(members: LoopbackCluster, lines: Sequence[str]) -> None:
     """Run the command with which an output ends, and assert that the cluster is healthy afterwards."""
     flow, _file, *words = shlex.split(lines[-1].partition("etcd-flows ")[2])
     members.run(flow, *words)
-    assert members.run("check-cluster")["diagnosis"] == "healthy"
+    members.check_members()
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=["Ctrl-C", "SIGTERM"])

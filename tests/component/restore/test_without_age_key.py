@@ -27,4 +27,4 @@ def test_the_data_of_a_survivor_is_restored_without_the_age_key(etcd_release_dir
 
         assert report["applied"]
         assert members.etcdctl(NAMES[2], "get greeting --print-value-only").strip() == "hello"
-        assert members.run("check-cluster")["diagnosis"] == "healthy"
+        members.check_members()

@@ -232,7 +232,7 @@ def test_restores_and_repairs_do_not_wait_for_a_choice_of_encryption(
         assert "the previous data is not stored" in report["stderr"]
         assert members.etcdctl(NAMES[2], "get greeting --print-value-only").strip() == "hello"
         members.run("replace-member", NAMES[1], "--confirm", members.name)
-        assert members.run("check-cluster")["diagnosis"] == "healthy"
+        members.check_members()
         assert "`encryption: none`" in str(members.run("continuous-backup", "--minutes", "1", code=2))
         members.run("prune-data-dirs", "--keep", "0", "--confirm", members.name, code=3)
         assert len(s3_server.client().list_objects_v2(Bucket=bucket, Prefix="demo/data/")["Contents"]) == 1

@@ -25,6 +25,7 @@ from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION
 from tests.lab.system import wait_until
+from tests.support.cli.checks import has_no_error
 from tests.support.cli.docs_runner import DocsRunner, FencedBlock, link_installed_program
 from tests.support.existing_clusters.secured_etcd import SecuredEtcd, run_secured_etcd
 from tests.support.s3.server import S3Server
@@ -217,7 +218,9 @@ def test_the_advice_ends_all_warnings_about_added_objects_although_the_bucket_lo
                 team.bucket.put(key, b"")
 
     def list_warnings() -> list[Any]:
-        return [finding for finding in ops.run("check-cluster prod-a")["findings"] if finding["level"] == "warning"]
+        report = json.loads(ops.guide.run_commands("etcd-flows check-cluster prod-a --json 2>stderr || true"))
+        assert has_no_error(report), report
+        return [finding for finding in report["findings"] if finding["level"] == "warning"]
 
     warnings_before = list_warnings()
     assert len(warnings_before) > 2, warnings_before
@@ -226,3 +229,4 @@ def test_the_advice_ends_all_warnings_about_added_objects_although_the_bucket_lo
         for command in re.findall(r"snapshots acknowledge [^`;]+", warning["remedy"]):
             ops.run(command)
     assert list_warnings() == []
+    ops.run("check-cluster prod-a")

@@ -281,7 +281,7 @@ def test_the_operator_ends_all_warnings_without_deleting_anything(store: RealSto
 
     run("snapshot-backup")
     run("restore-drill")
-    for finding in run("check-cluster")["findings"]:
+    for finding in store.members.check_members()["findings"]:
         for snapshot_id in re.findall(r"snapshots acknowledge \S+ (\S+)", finding["remedy"] or ""):
             run("acknowledge", snapshot_id, program=SNAPSHOTS)
     assert len(run("list", "--pinned", program=SNAPSHOTS)["snapshots"]) == 1, "the pin for the audit stays"

@@ -21,6 +21,7 @@ from tests.lab.disks import Disk
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import wait_until
+from tests.support.cli.checks import assert_no_error
 from tests.support.cli.fork_server import FORK_SERVER, CliProcess
 from tests.support.cli.outputs import assert_matches_schema, schema_name
 
@@ -180,6 +181,12 @@ class ClusterCli:
         """Like :meth:`run`, but assert exit code 0."""
         result = self.run(*words, **options)
         assert result.code == 0, result.output
+        return result
+
+    def check_members(self, **options: Any) -> CliResult:
+        """Run ``check-cluster``, which must find no error. The backups may break their promises."""
+        result = self.run("check-cluster", **options)
+        assert_no_error(result.json, result.code)
         return result
 
     def bootstrap(self, *words: str, **options: Any) -> CliResult:

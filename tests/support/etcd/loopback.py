@@ -17,6 +17,7 @@ from deployments.cli.commands import demo
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.load import load_cluster
 from tasks.machines.etcd.etcdctl import etcdctl_command_line
+from tests.support.cli.checks import assert_no_error
 from tests.support.cli.fork_server import FORK_SERVER
 from tests.support.cli.outputs import assert_matches_schema, schema_name
 
@@ -72,6 +73,13 @@ class LoopbackCluster:
             assert_matches_schema(_schema_name(program, words), result.stdout) if result.stdout else {}
         )
         return {**document, "stderr": result.stderr}
+
+    def check_members(self) -> dict[str, Any]:
+        """Run check-cluster, which must find no error, and return its report. The backups may break their promises."""
+        result = FORK_SERVER.run(self.argv("check-cluster"), self.root, self.environment())
+        report: dict[str, Any] = assert_matches_schema("check-cluster", result.stdout)
+        assert_no_error(report, result.returncode)
+        return report
 
     @contextmanager
     def continuous_backup(self) -> Iterator[None]:

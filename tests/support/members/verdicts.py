@@ -9,6 +9,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.config.load import load_cluster
 from tasks.base.findings import Finding
 from tasks.base.output.promises import Promise
+from tasks.base.overrides import Override
 from tasks.data.snapshots.catalog import Catalog
 from tasks.errors import EtcdFlowsError
 from tasks.health.advice.evidence import Evidence, NewestBackup
@@ -70,7 +71,7 @@ def check_backups(observation: Observation) -> Verdict:
     """Read the stores again, compare them with the members as they were observed, and run the checks of backups."""
     observation = replace(observation, known_facts={data.compare_members: data.DataCheck([Finding.warning("unknown")])})
     stores, comparison = backups.read_stores(observation), backups.compare_with_copies(observation)
-    observation = replace(observation, catalogs=stores.catalogs)
+    observation = replace(observation, catalogs=stores.catalogs, accept=(Override.SAME_DISK,))
     observation = observation.with_evidence(backup=stores.newest, missing_data=comparison.missing)
     checks = [check for check in list_checks("members", "stores") if check.name in ("backups", "restore")]
     return Verdict(observation, run_checks(checks, observation))

@@ -22,6 +22,7 @@ from deployments.server.process import terminate_process
 from tests.lab import releases
 from tests.lab.system import wait_until
 from tests.support.ports import free_port
+from tests.support.stores.other_disk import link_to_other_disk
 
 CLUSTER = "prod-a"
 _CLI = (sys.executable, "-m", "deployments.cli.main")
@@ -108,9 +109,10 @@ def create_demo_cluster(member_count: int = len(DEMO_MEMBERS)) -> Iterator[DemoS
     """Run only the cluster during the block. It has no backup yet."""
     site = DemoSite(Path(tempfile.mkdtemp(prefix="efl-", dir="/tmp")), free_port())
     try:
-        _write_cluster_file(site, member_count)
-        site.run("bootstrap-cluster", CLUSTER)
-        yield site
+        with link_to_other_disk(site.directory / "offsite"):
+            _write_cluster_file(site, member_count)
+            site.run("bootstrap-cluster", CLUSTER)
+            yield site
     finally:
         stop_processes_under(site.directory)
         shutil.rmtree(site.directory, ignore_errors=True)
@@ -133,7 +135,7 @@ def run_demo_site() -> Iterator[DemoSite]:
 def _write_cluster_file(site: DemoSite, member_count: int) -> None:
     """Write the demo's cluster file, with a second store, a schedule and a recovery time objective."""
     directory = site.directory
-    for name in ("clusters", "backups", "offsite"):
+    for name in ("clusters", "backups"):
         (directory / name).mkdir()
     text = render_demo_cluster_file(directory, releases.VERSIONS[0]).replace("name: demo", f"name: {CLUSTER}")
     for name in DEMO_MEMBERS[member_count:]:

@@ -4,6 +4,7 @@ Hosts can't reach a package index, so the tests' own packages and their Python a
 installed by `pip` from the wheel.
 """
 
+import json
 import re
 import shlex
 import sys
@@ -17,6 +18,7 @@ from tasks.base.config.release import RELEASES_VARIABLE
 from tests.lab.hosts import LabHost
 from tests.lab.system import run
 from tests.support.ci.wheel import ROOT
+from tests.support.cli.checks import assert_no_error
 
 PACKAGES = ("python3-venv",)
 HOME = "/var/lib/etcd-flows-operator"
@@ -110,6 +112,11 @@ class OperatorHost:
         result = self.host.exec_result(f"etcd-flows {' '.join(words)}", timeout=300)
         assert result.returncode == code, result.stdout + result.stderr
         return result.stdout
+
+    def check_members(self) -> None:
+        """Run the service's ``check-cluster``, which must find no error. The backups may break their promises."""
+        result = self.host.exec_result("etcd-flows check-cluster prod-a --json", timeout=300)
+        assert_no_error(json.loads(result.stdout), result.returncode)
 
     def allow_login(self, member: LabHost, user: str = "root") -> None:
         """Give the user an SSH key with which they can log in to a host, and that host's keys."""

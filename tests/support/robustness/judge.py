@@ -8,6 +8,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
+from tests.support.cli.checks import has_no_error
 from tests.support.robustness import effects, health, statements
 from tests.support.robustness.observations import (
     STORE,
@@ -126,7 +127,8 @@ class Judge:
         offered_sources, self._offered_sources = self._offered_sources, []
         if report:
             self._check_report(command, report, self._get_truth(command))
-        if report.get("ok") and not self._has_fault_in_run:
+        has_succeeded = has_no_error(report) if command[0] == "check-cluster" else report.get("ok")
+        if has_succeeded and not self._has_fault_in_run:
             self._check_success(command, report)
         is_choice = command[0] == "replace-member" or "current-data" in command
         is_interrupted_choice = "current-data" in command and self._has_fault_in_run
@@ -152,7 +154,7 @@ class Judge:
         effects.check_previous_data(command, before, after, self._used_dirs)
 
     def _check_success(self, command: Sequence[str], report: Document) -> None:
-        """Check what exit code 0 promises, for a run without a fault."""
+        """Check what exit code 0, or a check without an error, promises, for a run without a fault."""
         if command[0] == "check-cluster":
             self._check_healthy(command, report)
         elif command[0] == "snapshot-backup":

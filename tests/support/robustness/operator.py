@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from tests.support.cli.checks import has_no_error
 from tests.support.cli.cluster_cli import CliResult, join_advice, list_alternatives
 from tests.support.robustness.client import RecordingClient
 from tests.support.robustness.faults import UNREACHABLE
@@ -158,11 +159,11 @@ class Operator:
         """
         command = ("check-cluster", str(self._site.product.file))
         result = self.run(command)
-        if result.code == 0 and (
+        if has_no_error(result.json) and (
             self._site.is_large or is_not_compared(result.json) or has_skipped_backups(result.json)
         ):
             result = self.run((*command, "--deep"))
-        if result.code == 0 and is_not_compared(result.json):
+        if has_no_error(result.json) and is_not_compared(result.json):
             return ReportedAdvice(False, "the members' data is not compared, even with --deep", [])
         return self._read_advice(result)
 
@@ -185,7 +186,7 @@ class Operator:
             self._site.note(f"  {' | '.join(text.splitlines())}")
         # A missing store is only a warning, but only its backups show whether the cluster has all data.
         warnings = "\n".join(finding["text"] for finding in report["findings"] if finding["check"] == "backups")
-        if report["ok"] and self._find_repairs(warnings):
+        if has_no_error(report) and self._find_repairs(warnings):
             return ReportedAdvice(False, warnings, [])
         # Other findings have their command only in their remedy.
         commands = find_commands("\n".join([report["command"], *list_alternatives(report)])) or find_commands(text)
@@ -193,7 +194,7 @@ class Operator:
         commands = [words for words in commands if words[0] != "check-cluster"]
         stops = [step for step in report["steps"] if step["kind"] == "stop" and "keep it stopped" in step["text"]]
         return ReportedAdvice(
-            report["ok"],
+            has_no_error(report),
             text,
             commands,
             frozenset(requests),

@@ -49,7 +49,7 @@ def describe_missing_data(snapshots: Sequence[str], text: str = "the cluster lac
 
 def describe_healthy_cluster(data_text: str) -> dict[str, Any]:
     findings = [{"check": "data", "level": "ok", "text": data_text}] if data_text else []
-    return {"ok": True, "findings": findings, "alternatives": []}
+    return {"diagnosis": "healthy", "findings": findings, "alternatives": []}
 
 
 NOTHING_LOST = describe_loss()
@@ -444,6 +444,6 @@ def _follow_rounds(rounds: list[tuple[str, int]]) -> None:
             "findings": [],
             "promises": [],
         }
-        return CliResult(0, json.dumps(report | {"command": step["command"], "ok": not rounds}), "")
+        return CliResult(0, json.dumps(report | {"command": step["command"]}), "")
 
     Operator(Mock(repairs=[]), Mock(), Mock(run=run), seed=1).follow_advice()

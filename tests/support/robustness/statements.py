@@ -5,6 +5,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from tests.support.cli.checks import has_no_error
 from tests.support.robustness.observations import (
     MARKER_PREFIX,
     STORE,
@@ -171,7 +172,7 @@ def check_outvoted_data(report: Document, outvoted_ids: Collection[str], truth: 
     for snapshot in truth.start.snapshots:
         if snapshot.name not in outvoted_ids or any(copy.contains(snapshot) for copy in truth.member_copies):
             continue
-        if report["ok"] and STORE not in truth.unreachable and snapshot.name not in reminded_ids:
+        if has_no_error(report) and STORE not in truth.unreachable and snapshot.name not in reminded_ids:
             raise Violation(Rule.OUTVOTED_IS_NAMED, f"nothing reminds of {snapshot.name}")
         if snapshot.name not in offered_ids:
             continue

@@ -10,6 +10,7 @@ from typing import Any
 
 from tests.lab.hosts import LabHost
 from tests.lab.system import wait_until
+from tests.support.cli.checks import assert_no_error
 from tests.support.cli.cluster_cli import (
     CLI,
     CliResult,
@@ -72,7 +73,10 @@ def run_printed_command(cluster: RunningCluster, command: str) -> CliResult:
 def check(cluster: RunningCluster, diagnosis: str, *options: str) -> dict[str, Any]:
     """Run check-cluster, which has to make this diagnosis; returns its report."""
     result = cluster.product.run("check-cluster", *options)
-    assert (result.json["diagnosis"], result.code) == (diagnosis, int(diagnosis != "healthy")), result.output
+    if diagnosis == "healthy":
+        assert_no_error(result.json, result.code)
+    else:
+        assert (result.json["diagnosis"], result.code) == (diagnosis, 1), result.output
     return result.json
 
 
