@@ -10,6 +10,7 @@ from deployments.cli.cluster_files import load_cluster_with_secrets
 from deployments.cli.command_builder import CommandWithProgress, cluster_argument, json_option
 from deployments.cli.options import snapshot_argument, store_option, trust_signer_option
 from deployments.cli.output import print_blocks, print_report
+from tasks.base.local.git_ignore import ignore_if_in_git
 from tasks.base.local.invoking_user import as_invoking_user, get_invoking_directory, runs_for_another_user
 from tasks.base.local.output_files import deliver_file
 from tasks.base.output.blocks import Block, Headline, Notes, Text
@@ -81,6 +82,7 @@ def run_snapshots_fetch(
         with as_invoking_user():
             if path.is_dir():
                 path /= _build_file_name(entry)
+                ignore_if_in_git(path)
         keys = load_decryption_keys(cluster.snapshots)
         own_catalogs = repository.filter_by_cluster_uuid(entry.manifest.cluster_uuid).catalogs
         with _writable_path(path, entry.manifest.db_bytes) as download_path:

@@ -8,6 +8,7 @@ import pytest
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.machines.etcd.members import UNUSED_AUTH, AuthStatus
 from tests.support.cli.outputs import invoke
+from tests.support.git import list_files_that_git_adds, run_git
 from tests.support.restore.sources import add_openable_snapshot
 from tests.support.snapshots.segments import add_segments, make_changes
 from tests.support.snapshots.store_builder import TRUSTED, add_stored_snapshot
@@ -70,3 +71,13 @@ def test_the_latest_state_of_an_idle_cluster_keeps_its_file_name(tmp_path: Path,
         add_segments(store, segment)
         fetch("latest")
     assert [path.name for path in tmp_path.glob(f"{snapshot_id}*")] == [f"{snapshot_id}-at-revision-20.db"]
+
+
+def test_git_does_not_add_a_snapshot_that_is_fetched_to_the_current_directory(
+    tmp_path: Path, store: DirectoryStore
+) -> None:
+    snapshot_id = add_openable_snapshot(tmp_path, datetime.now(UTC) - HOUR, 10, store)
+    run_git(tmp_path, "init")
+    fetch(snapshot_id)
+    assert (tmp_path / f"{snapshot_id}.db").exists()
+    assert f"{snapshot_id}.db" not in list_files_that_git_adds(tmp_path)
