@@ -165,4 +165,5 @@ def _build_request(options: DisasterRestore, approval: ApprovalRequest | None) -
         requested_by=name_requesters(options.requested_by, approval),
         reason=answer.reason if answer else options.reason,
         approved_snapshot=approval.snapshot if approval else "",
+        approval_asked_at=approval.asked_at if approval else 0.0,
     )

@@ -235,7 +235,7 @@ class DisasterRestore(FlowOptions):
     )
     leases: Literal["", "keep", "drop"] = option(
         "Restore all leases and their keys (keep), or neither (drop). By default, leases of up to 2 h and their keys "
-        "are not restored.",
+        "are not restored; of a member's data from the last 15 min, only those below 30 min.",
         "",
     )
     plan_only: bool = plan_only_option()

@@ -368,6 +368,6 @@ def _build_leased_keys_command(restore: Restore, loss: Loss) -> Command:
     """The command that selects the dropped keys in the source's snapshot; there is none without either."""
     if not loss.dropped_key_count or not loss.origin.snapshot or restore.request.clone:
         return NO_COMMAND
-    longest_ttl = max(lease.ttl for lease in loss.origin.dropped_leases)
+    longest_ttl = max(lease.ttl for lease in loss.origin.dropped_leases if lease.keys)
     options = ("--from", loss.origin.snapshot, "--leased-up-to", str(longest_ttl))
     return Command("restore-keys", *options, cluster=restore.cluster)

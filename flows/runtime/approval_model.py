@@ -24,6 +24,7 @@ class ApprovalRequest:
         digest: The digest of the plan that the form has shown.
         snapshot: Name of the data that the plan restores; it is stored with the form, for the attempt that follows.
         expiry_reason: Why an earlier confirmation or approval is no longer valid.
+        asked_at: Unix time at which the run started to wait for ``answer``; 0 without one.
     """
 
     timeout_seconds: float
@@ -33,6 +34,7 @@ class ApprovalRequest:
     digest: str = ""
     snapshot: str = ""
     expiry_reason: str = ""
+    asked_at: float = 0.0
 
 
 class ApprovalNeeded(Exception):

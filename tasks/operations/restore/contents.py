@@ -29,7 +29,7 @@ from tasks.operations.restore.source import RestoreSource
 SHORT_LEASE_TTL_SECONDS = 7200
 #: Seconds: the longest TTL that etcd grants (server/lease/lessor.go, MaxLeaseTTL).
 MAX_LEASE_TTL_SECONDS = 9_000_000_000
-#: TTL up to which leases are revoked, by the value of ``--leases``.
+#: TTL up to which leases are revoked, by the value of ``--leases``; :mod:`.leases` has the default for fresh data.
 REVOKED_TTL_BY_LEASE_OPTION: Mapping[str, int] = {"": SHORT_LEASE_TTL_SECONDS, "keep": 0, "drop": MAX_LEASE_TTL_SECONDS}
 
 _MAX_LISTED_PREFIXES = 8  # prefixes
@@ -145,7 +145,7 @@ def snapshot_contents_notes(
         notes.append(Message(f"restored with their full TTL: keys with a lease: {describe_leased_keys(kept)}", drop))
     if not data.timeline.clone:
         has_unknown_ttl = data.source.has_stored_changes and any(
-            lease.ttl == FALLBACK_LEASE_TTL_SECONDS for lease in contents.leases
+            lease.keys and lease.ttl == FALLBACK_LEASE_TTL_SECONDS for lease in contents.leases
         )
         if has_unknown_ttl:
             ttl = format_duration(FALLBACK_LEASE_TTL_SECONDS)

@@ -139,6 +139,7 @@ class RestoreRequest:
         lost_hosts: Names of hosts that are declared permanently lost.
         leases: Value of ``--leases``.
         approved_snapshot: The snapshot of the plan that a person has approved; empty if there is no approval.
+        approval_asked_at: Unix time at which that plan was shown; 0 if there is no approval.
         creates_cluster: Whether the cluster is created, on hosts without data.
         clone: Whether the new cluster is a copy with its own identity.
     """
@@ -150,6 +151,7 @@ class RestoreRequest:
     requested_by: str = ""
     reason: str = ""
     approved_snapshot: str = ""
+    approval_asked_at: float = 0.0
     creates_cluster: bool = False
     clone: bool = False
 

@@ -37,11 +37,12 @@ from tasks.machines.timelines.previous_copies import DataComparison, UnreadCopy,
 from tasks.machines.timelines.record import Timeline, TimelineSource, new_timeline, new_timeline_number
 from tasks.operations.restore.auth import check_auth_stays_enabled
 from tasks.operations.restore.checks import check_source_allowed
-from tasks.operations.restore.contents import REVOKED_TTL_BY_LEASE_OPTION, restored_quota_notes, snapshot_contents_notes
+from tasks.operations.restore.contents import restored_quota_notes, snapshot_contents_notes
 from tasks.operations.restore.declared_users import plan_restored_users
 from tasks.operations.restore.encryption import check_api_servers_can_decrypt
 from tasks.operations.restore.fetch_source import fetch_source
 from tasks.operations.restore.hooks import select_hooks
+from tasks.operations.restore.leases import choose_revoked_ttl
 from tasks.operations.restore.model import Restore, RestoredData, RestoreRequest
 from tasks.operations.restore.previous_auth import find_previous_auth, find_serving_auth
 from tasks.operations.restore.revision_bump import compute_revision_bump
@@ -105,7 +106,9 @@ def prepare_restore(state: ClusterState, source: RestoreSource, request: Restore
     members = _select_members(state, request)
     names = [host.name for host in members.hosts if host.name not in state.lost_hosts]  # its user may have been deleted
     users = plan_restored_users(state, source, previous_auth, scratch)
-    file = prepare_snapshot_file(cluster, source, request.leases, scratch, names=names, users=users)
+    planned_at = request.approval_asked_at or time.time()
+    revoked_ttl = choose_revoked_ttl(request.leases, source, state.facts.values(), planned_at)
+    file = prepare_snapshot_file(cluster, source, revoked_ttl, scratch, names=names, users=users)
     if not request.creates_cluster and Override.OLD_ENCRYPTION_KEY not in request.accept:
         check_api_servers_can_decrypt(state, source, file.path, file.deleted_keys)
 
@@ -117,14 +120,14 @@ def prepare_restore(state: ClusterState, source: RestoreSource, request: Restore
         bump = compute_revision_bump(file.revision, newest_revision, time.time() - source.taken_at)
 
     data = RestoredData(
-        timeline=_define_timeline(state, members, source, file, bump, request),
+        timeline=_define_timeline(state, members, source, file, bump, revoked_ttl, request),
         source=source,
         sha256=file.sha256,
         bytes=file.bytes,
         revision=file.revision,
         keys=file.keys,
         revision_bump=bump,
-        revoked_ttl=REVOKED_TTL_BY_LEASE_OPTION[request.leases],
+        revoked_ttl=revoked_ttl,
         compacted=file.compacted,
         lost_hosts=state.lost_hosts,
         creates_cluster=request.creates_cluster,
@@ -208,6 +211,7 @@ def _define_timeline(
     source: RestoreSource,
     file: SnapshotFile,
     revision_bump: int,
+    revoked_ttl: int,
     request: RestoreRequest,
 ) -> Timeline:
     known_numbers = {*known_timeline_numbers(state.facts.values()), source.timeline}
@@ -220,7 +224,7 @@ def _define_timeline(
         secrets.token_hex(8),
         TimelineSource(_source_kind(source), name, source.timeline, source.revision, bool(source.applied_logs)),
         first_revision=file.revision + revision_bump if revision_bump else 0,
-        revoked_ttl=REVOKED_TTL_BY_LEASE_OPTION[request.leases],
+        revoked_ttl=revoked_ttl,
         clone=request.clone,
         requested_by=request.requested_by,
         reason=request.reason,

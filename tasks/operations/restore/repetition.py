@@ -26,7 +26,8 @@ from tasks.health.advice.model import Advice
 from tasks.machines.etcd.connect import connect_to_members
 from tasks.machines.timelines import rules
 from tasks.machines.timelines.record import Timeline, TimelineSource
-from tasks.operations.restore.contents import REVOKED_TTL_BY_LEASE_OPTION, list_revoked_leases
+from tasks.operations.restore.contents import list_revoked_leases
+from tasks.operations.restore.leases import get_repeated_revoked_ttl
 from tasks.operations.restore.model import RestoreRequest, SnapshotChoice
 from tasks.operations.restore.prepare import fetch_source_of
 from tasks.operations.restore.previous_data import add_unfinished_restore
@@ -181,8 +182,9 @@ def check_data_unchanged(
 
 def _describe_difference(state: ClusterState, timeline: Timeline, contents: DatabaseContents, leases: str) -> Wording:
     """Why the cluster may have other data than is requested; empty if it has the same."""
-    revoked_leases = list_revoked_leases(contents, timeline.revoked_ttl)
-    if revoked_leases != list_revoked_leases(contents, REVOKED_TTL_BY_LEASE_OPTION[leases]):
+    dropped = list_revoked_leases(contents, timeline.revoked_ttl)
+    to_drop = list_revoked_leases(contents, get_repeated_revoked_ttl(leases, timeline))
+    if any(lease.keys for lease in set(dropped) ^ set(to_drop)):
         return "that restore has kept other leases than this one would"
     return _describe_auth_changes(state, contents) or _describe_key_changes(state, timeline)
 

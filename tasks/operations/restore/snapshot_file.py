@@ -10,7 +10,7 @@ from tasks.base.output.progress import report_if_slow
 from tasks.data.snapshots.database.contents import append_checksum, edit_database, translate_write_errors
 from tasks.data.snapshots.database.excerpt import write_excerpt
 from tasks.data.snapshots.segments.rebuild import write_compacted_copy
-from tasks.operations.restore.contents import REVOKED_TTL_BY_LEASE_OPTION, is_near_quota, plan_database_changes
+from tasks.operations.restore.contents import is_near_quota, plan_database_changes
 from tasks.operations.restore.declared_users import RestoredUsers
 from tasks.operations.restore.source import RestoreSource
 
@@ -31,7 +31,7 @@ class SnapshotFile(NamedTuple):
 def prepare_snapshot_file(
     cluster: Cluster,
     source: RestoreSource,
-    leases: str,
+    revoked_ttl: int,
     scratch: Path,
     *,
     names: Collection[str],
@@ -40,7 +40,7 @@ def prepare_snapshot_file(
     """Write and edit the excerpt. The source is used as it is, unless its history would fill the quota.
 
     Args:
-        leases: Value of ``--leases``.
+        revoked_ttl: Seconds: leases up to this TTL are not restored.
         names: Members of the restored cluster.
         users: Those of the cluster file's ``clients``.
 
@@ -48,7 +48,7 @@ def prepare_snapshot_file(
         SnapshotError: There is not enough disk space.
     """
     contents, compacted = source.contents, is_near_quota(cluster, source.bytes)
-    changes = plan_database_changes(contents, REVOKED_TTL_BY_LEASE_OPTION[leases], names, login=cluster.client_login)
+    changes = plan_database_changes(contents, revoked_ttl, names, login=cluster.client_login)
     if users and cluster.clients is not None:  # they include ours
         changes = replace(changes, admins=(), password_admin=None, buckets=users.buckets)
     with translate_write_errors(scratch), report_if_slow(f"preparing {source.path.name} for the restore"):

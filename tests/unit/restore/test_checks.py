@@ -284,6 +284,7 @@ def test_a_repeated_restore_is_refused_unless_users_and_roles_are_those_of_the_s
         (SHORT_LEASE, "keep", "", "other leases"),
         (LONG_LEASE, "drop", "drop", ""),
         (SHORT_LEASE, "drop", "", ""),
+        (replace(LONG_LEASE, keys=()), "drop", "", ""),
     ],
 )
 def test_a_repeated_restore_is_refused_if_it_would_keep_other_leases(

@@ -260,7 +260,7 @@ def test_keys_with_short_leases_are_left_out_of_a_copy(tmp_path: Path) -> None:
         editor.commit()
     before = db.read_bytes()
     fetched = replace(source(read_database_contents(db)), path=db)
-    file = prepare_snapshot_file(make_cluster(), fetched, "", scratch, names=NAMES)
+    file = prepare_snapshot_file(make_cluster(), fetched, REVOKED_TTL_BY_LEASE_OPTION[""], scratch, names=NAMES)
     patch = compute_patch(file.path, file.excerpt)
     assert db.read_bytes() == before, "a member's data is stored as it was read"
     patch.apply(db)
