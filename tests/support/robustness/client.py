@@ -19,8 +19,8 @@ _ELECTION_SECONDS = 3.0
 _COMPACTION_SECONDS = 4.0
 _COMPACTION_KEY = "compact_rev_key"
 #: The TTL in seconds of the lease that a write gets, by its number modulo 20. The first kind expires during a history,
-#: like the leases of API servers; the second is that of Kubernetes' events; only the third is restored by default.
-_LEASE_TTLS = {1: 5, 6: 3600, 11: 5, 16: 86400}
+#: like the leases of API servers; the second is dropped even from fresh data; only the third is restored by default.
+_LEASE_TTLS = {1: 5, 6: 1500, 11: 5, 16: 86400}
 
 
 class RecordingClient:
