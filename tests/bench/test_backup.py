@@ -1,7 +1,7 @@
 """A backup of 1 GB to a real S3 server, compared with the usual tools and with lower bounds.
 
 All methods run on this machine, alternating. The time of etcd-flows is that of the whole command, including lock, hash,
-signature and retention.
+signature and retention. Its store has a previous backup, whose revision is compacted, as with Kubernetes.
 """
 
 import json
@@ -38,7 +38,7 @@ __all__ = ["running_s3"]
 
 FLOOR = (sys.executable, "-m", "tests.support.bench.backup_floor")
 TIMED = (sys.executable, "-m", "tests.support.bench.timed_run")
-ETCD_FLOWS, ENCRYPTED = "`snapshot-backup`", "with encryption"
+ETCD_FLOWS, PLAIN = "`snapshot-backup`, encrypted as by default", "without encryption"
 STREAM, UPLOAD = "only read the snapshot, in Python", "only upload it, uncompressed"
 SAVE, PACK = "`etcdctl snapshot save`, `aws s3 cp`", "the same, with `zstd -3`"
 
@@ -104,6 +104,8 @@ class BackupBenchmark:
         self.product.write(self.content | {"snapshots": {"stores": [store], "encryption": "none", **snapshots}})
         log = self.product.directory / "backup.log"
         argv = [*TIMED, str(log), "snapshot-backup", str(self.product.file), "--json"]
+        subprocess.run(argv, env=self.environment, capture_output=True, check=True)
+        self.write_and_compact()
         started = time.monotonic()
         with Writer(self) as writer:
             result = subprocess.run(argv, env=self.environment, capture_output=True, text=True, check=False)
@@ -115,6 +117,11 @@ class BackupBenchmark:
         self.held.append(json.loads(result.stdout)["held_seconds"])
         self.peak_mib = max(self.peak_mib, read_peak_memory_mib(log))
         self.s3.limit_memory()
+
+    def write_and_compact(self) -> None:
+        ca, cert, key = map(Path, self.certificate)
+        with connect_etcd(self.endpoint, ca, cert, key, 60.0) as client:
+            client.compact(max(client.put(b"/heartbeat", b"x") for _ in range(2)), 60.0)
 
     def bucket(self) -> str:
         self.s3.limit_memory()
@@ -172,7 +179,9 @@ def test_backup_time_is_compared_with_stock_tools(
     benchmark = BackupBenchmark(product, host, running_s3, tools, content)
     _fill(benchmark, DATA_KINDS[kind])
     file = tmp_path / "snapshot.db"
-    identity = pyrage.x25519.Identity.generate()
+    identity, key_file = pyrage.x25519.Identity.generate(), tmp_path / "age.key"
+    key_file.touch(0o600)
+    key_file.write_text(str(identity))
     for _ in range(RUNS):
         subprocess.run(benchmark.etcdctl(file), check=True, capture_output=True)
         if MEASURING:
@@ -182,8 +191,8 @@ def test_backup_time_is_compared_with_stock_tools(
         bucket = benchmark.bucket()  # first, since it may restart the server on another port
         upload = [*FLOOR, "upload", benchmark.s3.tls_endpoint, str(benchmark.s3.ca), bucket, str(file)]
         benchmark.measure(UPLOAD, upload)
-        benchmark.run_backup(ETCD_FLOWS)
-        benchmark.run_backup(ENCRYPTED, encryption={"recipients": [str(identity.to_public())]})
+        benchmark.run_backup(ETCD_FLOWS, encryption={"identity": f"file:{key_file}"})
+        benchmark.run_backup(PLAIN)
     _publish(benchmark, kind, file.stat().st_size)
 
 
@@ -208,7 +217,7 @@ def _fill(benchmark: BackupBenchmark, make: Callable[[int], bytes]) -> None:
 def _publish(benchmark: BackupBenchmark, kind: str, size: int) -> None:
     product_runs, floors, alternatives = (
         {name: benchmark.seconds[name] for name in names}
-        for names in ((ETCD_FLOWS, ENCRYPTED), (STREAM, UPLOAD), (SAVE, PACK))
+        for names in ((ETCD_FLOWS, PLAIN), (STREAM, UPLOAD), (SAVE, PACK))
     )
     setup = (
         f"{size / 1e9:.2f} GB to Ceph. etcd-flows used at most {benchmark.peak_mib:.0f} MiB of memory, and read "

@@ -11,7 +11,7 @@ What contains what
     * :mod:`.containment`: **the one comparison, and the table of which result is enough for which decision.**
     * :mod:`.inventory`: all copies, compared. Those that no other contains, and that nobody has given up, are *heads*.
     * :mod:`.survey`, :mod:`.hash_readers`: reading hashes, which turn a presumption into proof.
-    * :mod:`.backup_pairs`, :mod:`.key_comparison`: comparing keys, which can refute one after a compaction.
+    * :mod:`.witnesses`, :mod:`.reset_check`: the lease of each backup, whose absence refutes one after a compaction.
     * :mod:`.marks`: recording proof in the stores, before later writes and compactions hide it.
 
 The decisions

@@ -3,7 +3,7 @@
 Unless one copy was made from the other, only equal hashes prove it, and etcd has those only for copies that were
 compacted at the same revision. Kubernetes compacts every five minutes. So the usual answer is a presumption, from
 cluster ids, revisions and times. It is wrong only if the history was split, as when all machines are reset to images,
-and neither a lower revision nor the keys of a later snapshot have shown that (:mod:`.key_comparison`).
+and neither a lower revision nor the missing lease of a backup has shown that (:mod:`.witnesses`).
 """
 
 from enum import Enum, auto
@@ -45,8 +45,8 @@ class Purpose(Enum):
     SHARE_DIFFERENCE = auto()
     #: A recorded difference ends without a decision of the operator.
     END_DIFFERENCE = auto()
-    #: It is recorded as compared with the next backup, although their keys were not read.
-    SKIP_KEY_COMPARISON = auto()
+    #: The backup counts as continued, although it has no witness, or the cluster lacks that.
+    CONTINUE_WITHOUT_WITNESS = auto()
 
 
 _PROOF = frozenset({Containment.CONTAINS})
@@ -61,7 +61,7 @@ SUFFICIENT_RESULTS = {
     Purpose.SAY_NOTHING_LOST: _PROOF,
     Purpose.SHARE_DIFFERENCE: _PROOF,
     Purpose.END_DIFFERENCE: _PROOF,
-    Purpose.SKIP_KEY_COMPARISON: _PROOF,
+    Purpose.CONTINUE_WITHOUT_WITNESS: _PROOF,
 }
 
 

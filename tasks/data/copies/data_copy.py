@@ -20,14 +20,14 @@ class Difference(NamedTuple):
     """Proof that a copy is no earlier state of the etcd cluster whose id it has.
 
     Args:
-        kind: ``hash``: another copy had other data at the same revision, according to their hashes or their keys.
-            ``revision``: the cluster had a lower revision later. ``outvoted``: it is the data of one member, and a
-            majority had another hash. ``served-alone``: its member runs as a separate cluster with the same id.
+        kind: ``hash``: another copy had other data at the same revision. ``revision``: the cluster had a lower revision
+            later. ``lease``: the cluster lacked its witness. ``outvoted``: it is the data of one member, and a majority
+            had another hash. ``served-alone``: its member runs as a separate cluster with the same id.
         since: Unix time. The proof says nothing about copies from before it.
         cluster_revision: For the kind ``revision``: the one that the cluster had.
     """
 
-    kind: RecordedDifferenceKind | Literal["served-alone"]
+    kind: RecordedDifferenceKind | Literal["lease", "served-alone"]
     since: float = -math.inf
     cluster_revision: int = 0
 
@@ -36,6 +36,8 @@ class Difference(NamedTuple):
         """What was seen, as a sentence about the copy."""
         if self.kind == "revision":
             return f"the cluster later had only revision {self.cluster_revision}"
+        if self.kind == "lease":
+            return "the cluster lacks the lease of this backup: it was reset, unless that lease was only revoked"
         if self.kind == "outvoted":
             return "OUTVOTED by the majority of the members, so it is damaged, unless those were reset"
         if self.kind == "served-alone":
@@ -125,6 +127,11 @@ class DataCopy:
     def is_outvoted(self) -> bool:
         """Whether it is the data of one member, from which a majority of the members differed."""
         return self.difference is not None and self.difference.kind == "outvoted"
+
+    @property
+    def has_other_hash(self) -> bool:
+        """Whether it was seen to differ in a way that a damaged member explains, and not only a reset."""
+        return self.difference is not None and self.difference.kind not in ("revision", "lease")
 
     @property
     def hashes(self) -> frozenset[HashKV]:

@@ -19,6 +19,7 @@ from tasks.errors import EtcdFlowsError
 from tasks.machines.etcd.members import ClusterView, HashKV, MemberStatus, hashkv_timeout, may_hash_all_data
 from tasks.machines.etcd.ranking import group_by_cluster, select_largest_cluster
 from tasks.machines.etcd.tasks import get_cluster_revision, get_member_hash, get_member_status
+from tasks.machines.etcd.witness import has_witness
 from tasks.machines.hosts.facts import DataDir, HostFacts
 from tasks.machines.parallel import run_on_hosts
 from tasks.machines.timelines.host_timelines import get_data_dir_timeline
@@ -98,6 +99,11 @@ class RunningMembers:
             EtcdFlowsError: It has no quorum by now, or refuses the read.
         """
         return get_cluster_revision(self.addresses[self.serving_names[0]])
+
+    def has_witness(self, lease_id: str) -> bool:
+        """Ask the serving cluster, which has to exist; see :func:`tasks.machines.etcd.witness.has_witness`."""
+        name = self.serving_voter_names[0]
+        return has_witness(self.addresses[name], self.statuses[name].cluster_id, lease_id)
 
     def create_hash_readers(self) -> dict[str, HashReader]:
         """Return :meth:`read_hash` for each copy, by the copy's name."""

@@ -258,7 +258,7 @@ def _add_lower_revisions(copies: Sequence[DataCopy], recorded_revisions: Iterabl
     """
     cluster_revisions = list(recorded_revisions)
     for copy in copies:
-        if copy.cluster_revision is not None and (copy.difference is None or copy.difference.kind == "revision"):
+        if copy.cluster_revision is not None and not copy.has_other_hash:
             cluster_revisions.append(ClusterRevision(copy.cluster_id, copy.time, copy.cluster_revision))
 
     marked_copies = sorted(copies, key=lambda copy: copy.time)

@@ -4,7 +4,7 @@ Proof vanishes: a cluster that was reset soon passes its old revision, and the n
 whoever sees it writes it down. Only these are proof, and only within one etcd cluster:
 
 * Comparable hashes differ. If a majority of the members stood against one, the mark says *outvoted*.
-* The keys of a later snapshot contradict it. That is recorded like a hash: at its revision, the data was different.
+* The cluster lacks its witness (:mod:`.witnesses`), and no hash shows that it has the data.
 * The cluster had a lower revision in a linearizable read, which was made after the stores were listed. Before that, a
   new backup would seem to be ahead; and the status of a member may be behind.
 
@@ -38,6 +38,8 @@ from tasks.machines.timelines.record import EMPTY_REVISION
 def make_difference_mark(manifest: Manifest, difference: Difference, now: datetime) -> Split:
     """Create the mark that records a difference of a snapshot. Pure."""
     assert difference.kind != "served-alone", "only a running member serves"  # noqa: S101
+    if difference.kind == "lease":
+        return Split.create(manifest, now, difference.explanation, is_lease_missing=True)
     mark = Split.create(manifest, now, difference.explanation, difference=difference.kind)
     if difference.kind == "revision":
         return replace(mark, revision=difference.cluster_revision, since=difference.since)
@@ -51,8 +53,8 @@ def make_equal_mark(manifest: Manifest, now: datetime, cluster_id: str, revision
 
 
 def make_compared_mark(manifest: Manifest, now: datetime, later_id: str) -> Equal:
-    """Create the mark that a later backup does not contradict a snapshot."""
-    return Equal.create(manifest, now, f"the later backup {later_id} does not contradict it", compared_with=later_id)
+    """Create the mark that a later backup continues the history of a snapshot."""
+    return Equal.create(manifest, now, f"the later backup {later_id} continues its history", compared_with=later_id)
 
 
 def make_uncompared_pin_mark(manifest: Manifest, now: datetime, member_name: str) -> Pin:

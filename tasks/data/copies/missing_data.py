@@ -11,19 +11,28 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.findings import Finding
 from tasks.base.messages import Command, Message
 from tasks.base.output.progress import emit
+from tasks.base.output.units import plural
 from tasks.base.overrides import Override
-from tasks.data.copies.backup_pairs import list_uncompared_pairs
 from tasks.data.copies.containment import Purpose, contains
 from tasks.data.copies.data_copy import DataCopy, describe_copies
 from tasks.data.copies.hash_readers import HashReader
 from tasks.data.copies.inventory import Inventory
-from tasks.data.copies.key_comparison import MAX_PAIRS_PER_BACKUP, compare_backup_pairs
-from tasks.data.copies.reset_check import describe_uncompared_pair, look_for_reset
+from tasks.data.copies.reset_check import (
+    WitnessAnswers,
+    WitnessReader,
+    ask_for_witnesses,
+    look_for_reset,
+    record_continued_backups,
+)
 from tasks.data.copies.stored_copies import list_stored_copies
 from tasks.data.copies.survey import CopySurvey, may_have_been_restored_from
+from tasks.data.copies.witnesses import BackupPair, list_gaps
 from tasks.data.snapshots.catalog import Catalog
 from tasks.data.snapshots.format.marks import DIFFERENCE_PIN_PREFIX, Pin
 from tasks.errors import EtcdFlowsError
+
+#: Up to this number of backups are kept for a gap without a warning: an upgrade leaves one, and so may an outage.
+_MAX_SILENT_GAPS = 3
 
 
 class MissingData(NamedTuple):
@@ -65,15 +74,16 @@ def compare_serving_cluster(survey: CopySurvey, *, deep: bool = False) -> Cluste
         return ClusterComparison()
     survey.members = replace(members, are_hashes_required=deep)
     survey.compare_members_with_stores()
-    findings = look_for_reset(survey, serving, deep=deep)
+    # Where the advice would be to replace the cluster's data, a hash is required at any size.
+    findings = look_for_reset(survey, serving, members.read_cluster_hash, deep=deep)
     _compare_with_marked_snapshots(survey, serving)
-    # The advice would be to replace the cluster's data, so a hash is required at any size.
     survey.look_for_restore_by_hand(serving.name, members.read_cluster_hash)
     survey.record_hashes(serving)
 
     inventory = survey.take_inventory()
     findings += _report_restore_by_hand(survey.cluster, inventory, inventory.get(serving.name))
     findings += list_outvoted_reminders(survey.cluster, inventory)
+    findings += _report_gaps(survey.cluster, list_gaps(inventory, survey.stored))
     # A member that has the same leader, such as a learner, may only have answered later.
     heads = [
         head
@@ -117,6 +127,13 @@ def _report_restore_by_hand(cluster: Cluster, inventory: Inventory, serving: Dat
         yield Finding("warning", "backups", text, None, remedy)
 
 
+def _report_gaps(cluster: Cluster, gaps: Sequence[BackupPair]) -> Iterator[Finding]:
+    if len(gaps) > _MAX_SILENT_GAPS:
+        text = f"{plural(len(gaps), 'backup')} could not be compared with the next one, and retention keeps them"
+        remedy = Message("if the cluster's data is right, confirm that: ", build_confirmation_command(cluster))
+        yield Finding("warning", "backups", text, None, remedy)
+
+
 class NewBackupComparison(NamedTuple):
     """How a new backup compares with the earlier ones.
 
@@ -130,28 +147,34 @@ class NewBackupComparison(NamedTuple):
 
 
 def compare_backup_with_earlier_ones(
-    survey: CopySurvey, snapshot_id: str, read_hash: HashReader, read_cluster_revision: Callable[[], int]
+    survey: CopySurvey,
+    snapshot_id: str,
+    read_hash: HashReader,
+    read_cluster_revision: Callable[[], int],
+    has_witness: WitnessReader,
 ) -> NewBackupComparison:
     """Compare a new backup with all heads in the stores.
 
     Args:
         read_hash: Reads the hashes of the member that was backed up.
         read_cluster_revision: Makes a linearizable read through that member.
+        has_witness: Asks through that member.
     """
     read_hash, inventory = cache(read_hash), survey.take_inventory()
     backup = inventory.get(snapshot_id)
     survey.read_hashes_of_newest_manifests(snapshot_id, read_hash)
     survey.look_for_restore_by_hand(snapshot_id, read_hash)
+    answers = WitnessAnswers()
     if backup.cluster_revision is not None and backup.cluster_id:
         survey.record_lower_revision(backup, read_cluster_revision)
+        answers = ask_for_witnesses(survey, snapshot_id, has_witness, read_hash)
+    if answers.error:
+        emit("warning", Message(f"{snapshot_id} was not compared with earlier backups: ", answers.error.message))
     survey.record_hashes(backup)
-    errors = compare_backup_pairs(survey, MAX_PAIRS_PER_BACKUP)
+    record_continued_backups(survey, answers)
 
     inventory = survey.take_inventory()
     backup = inventory.get(snapshot_id)
-    for pair in list_uncompared_pairs(inventory, survey.stored):
-        if pair.earlier.name in errors and (pair.is_due or pair.later.name == snapshot_id):
-            emit("warning" if pair.is_due else "info", describe_uncompared_pair(pair, errors[pair.earlier.name]))
     # The head that contains the backup is no other history: it may be changes that were stored meanwhile.
     heads = [head for head in inventory.heads if head != inventory.containers[backup]]
     missing_data = describe_missing_heads(heads, backup) if heads else ""
@@ -186,6 +209,8 @@ def describe_missing_heads(heads: Sequence[DataCopy], current: DataCopy | None =
     if unverified_heads:
         statement += f", and may lack writes that are in {describe_copies(unverified_heads)}"
     causes = "it was emptied, reset, restored by hand or by a machine whose key is not listed, or was split"
+    if any(head.difference and head.difference.kind == "lease" for head in missing_heads):
+        causes += "; or the lease that the backup left in the cluster was only revoked, and nothing is lost"
     return f"{statement}: {causes}"
 
 

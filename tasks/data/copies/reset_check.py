@@ -1,93 +1,124 @@
-"""What a check does to notice that all members were reset to older data, and what it says if it can't tell.
+"""Noticing that all members were reset to older data, by the :mod:`.witnesses` of the backups.
 
-The cluster is compared with its newest backup, and each backup with the one before it. A difference is recorded, and
-makes that backup a head; the findings here say only what was compared.
+A missing witness is recorded as a difference, which makes its backup a head; the findings say only what was compared.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import NamedTuple
 
 from tasks.base.findings import Finding
-from tasks.base.messages import Message, Wording
-from tasks.base.output.units import plural
-from tasks.data.cluster.hashes import build_deep_check_command
-from tasks.data.copies.backup_pairs import BackupPair, list_uncompared_pairs
-from tasks.data.copies.containment import Containment, compare_copies
-from tasks.data.copies.data_copy import DataCopy
-from tasks.data.copies.key_comparison import MAX_PAIRS_PER_BACKUP, compare_backup_pairs, compare_cluster_by_keys
+from tasks.base.messages import Command, Message, Wording
+from tasks.data.copies.containment import Containment, Purpose, compare_copies, is_enough
+from tasks.data.copies.data_copy import DataCopy, Difference
+from tasks.data.copies.hash_readers import HashReader
+from tasks.data.copies.marks import make_difference_mark, make_equal_mark
 from tasks.data.copies.survey import CopySurvey, select_snapshots_to_compare
+from tasks.data.copies.witnesses import Witness, list_continuation_marks, list_witnesses
 from tasks.errors import EtcdFlowsError
 
+#: Returns whether the serving cluster has the witness with this id; raises an ``EtcdFlowsError`` if it does not answer.
+WitnessReader = Callable[[str], bool]
 
-def look_for_reset(survey: CopySurvey, serving: DataCopy, *, deep: bool) -> list[Finding]:
-    """Return a finding of the level ``skipped`` for what was not compared, and ``ok`` for a comparison of keys.
+
+class WitnessAnswers(NamedTuple):
+    """The names of the backups whose witnesses the cluster has, and why it did not answer for all of them."""
+
+    witnessed_names: frozenset[str] = frozenset()
+    error: EtcdFlowsError | None = None
+
+
+def ask_for_witnesses(
+    survey: CopySurvey, name: str, has_witness: WitnessReader, read_hash: HashReader
+) -> WitnessAnswers:
+    """Ask the serving cluster for the witnesses that it should have, and record the backups whose witness it lacks.
 
     Args:
-        deep: Fetch snapshots, and read a temporary one of the cluster, if the known hashes prove nothing.
+        name: The copy that stands for the cluster: one of its members, or its new backup.
+        read_hash: Reads the hashes of that copy, at any size.
+    """
+    inventory = survey.take_inventory()
+    current, witnessed_names, missing = inventory.get(name), set[str](), list[Witness]()
+    try:
+        for witness in list_witnesses(inventory, survey.stored, current):
+            if has_witness(witness.lease_id):
+                witnessed_names.add(witness.backup.name)
+            elif witness.is_expected and witness.backup.name != name and not witness.backup.difference:
+                missing.append(witness)
+    except EtcdFlowsError as error:
+        return WitnessAnswers(error=error)
+    if missing:
+        _record_missing_witnesses(survey, current, missing, read_hash)
+    if current.is_serving:
+        _end_lease_differences(survey, current, witnessed_names)
+    return WitnessAnswers(frozenset(witnessed_names))
+
+
+def _record_missing_witnesses(
+    survey: CopySurvey, current: DataCopy, missing: Sequence[Witness], read_hash: HashReader
+) -> None:
+    # Another run may have revoked one since the stores were read. If so, it has written its mark before.
+    stored = survey.read_stores_again()
+    witnesses = list_witnesses(stored.take_inventory(datetime.now(UTC)), stored, current)
+    expected_ids = {witness.lease_id for witness in witnesses if witness.is_expected}
+    for backup in (witness.backup for witness in missing if witness.lease_id in expected_ids):
+        result = survey.compare_with_possible_origin(current, read_hash, backup)  # as after a restore by hand
+        manifest, now = survey.stored.entries[backup.name].manifest, datetime.now(UTC)
+        if is_enough(result, Purpose.CONTINUE_WITHOUT_WITNESS):
+            survey.record([make_equal_mark(manifest, now, current.cluster_id, backup.revision, ())])
+        else:
+            difference = Difference("hash" if result == Containment.DIVERGED else "lease")
+            survey.record([make_difference_mark(manifest, difference, now)])
+
+
+def _end_lease_differences(survey: CopySurvey, serving: DataCopy, witnessed_names: set[str]) -> None:
+    """The answer that a witness is missing may have come from a damaged leader, which has been replaced since."""
+    for backup in map(survey.take_inventory().get, witnessed_names):
+        if ended_ids := [split.id for split in survey.stored.list_splits(backup) if split.is_lease_missing]:
+            manifest, now = survey.stored.entries[backup.name].manifest, datetime.now(UTC)
+            survey.record([make_equal_mark(manifest, now, serving.cluster_id, backup.revision, ended_ids)])
+
+
+def record_continued_backups(survey: CopySurvey, answers: WitnessAnswers) -> None:
+    """Mark the backups that a later one continues, so that retention may remove them."""
+    inventory, now = survey.take_inventory(), datetime.now(UTC)
+    survey.record(list(list_continuation_marks(inventory, survey.stored, answers.witnessed_names, now)))
+
+
+def look_for_reset(survey: CopySurvey, serving: DataCopy, read_hash: HashReader, *, deep: bool) -> list[Finding]:
+    """Compare the serving cluster with its newest snapshots; what was not compared has the level ``skipped``.
+
+    Args:
+        read_hash: Reads the cluster's hashes, at any size.
+        deep: Fetch snapshots if their hashes can be compared then, and record which backups are continued.
     """
     if survey.cluster.snapshots.stores and not survey.catalogs:
         return [Finding("skipped", "backups", "not compared with the backups: no store can be read")]
-    errors = compare_backup_pairs(survey) if deep else {}
-    findings = list(_compare_deeply(survey, serving) if deep else _report_unproved_snapshot(survey, serving))
-    pairs = list_uncompared_pairs(survey.take_inventory(), survey.stored)
-    if not pairs:
-        return findings
-    error = errors.get(pairs[0].earlier.name)
-    remedy = error.remedy if error and error.remedy else build_deep_check_command(survey.cluster)
-    findings.append(Finding("skipped", "backups", describe_uncompared_pair(pairs[0], error), None, remedy))
-    due_count = sum(pair.is_due for pair in pairs)
-    if due_count > MAX_PAIRS_PER_BACKUP:  # the next backup would not catch up
-        text = f"{plural(due_count, 'backup')} could not be compared with the next one, and retention keeps them"
-        findings.append(Finding("warning", "backups", text, None, remedy))
-    return findings
+    if deep:
+        for snapshot in select_snapshots_to_compare(survey.take_inventory(), serving.name):
+            with suppress(EtcdFlowsError):  # then its witness decides
+                survey.compare_with_snapshot(serving, read_hash, snapshot)
+    answers = ask_for_witnesses(survey, serving.name, survey.members.has_witness, read_hash)
+    if deep:
+        record_continued_backups(survey, answers)
+    return list(_report_newest_snapshots(survey, serving.name, answers))
 
 
-def describe_uncompared_pair(pair: BackupPair, error: EtcdFlowsError | None) -> Wording:
-    """Say that two backups were not compared, and why, if this run has tried it."""
-    text = f"backup {pair.later.name} was not compared with {pair.earlier.name}"
-    return Message(f"{text}: ", error.message) if error else text
-
-
-def _select_newest_snapshots(survey: CopySurvey, serving: DataCopy) -> Iterator[DataCopy]:
-    """The newest backup stands for the earlier ones, with which it was compared; a safety snapshot does not."""
-    for snapshot in select_snapshots_to_compare(survey.take_inventory(), serving.name):
-        yield snapshot
+def _report_newest_snapshots(survey: CopySurvey, name: str, answers: WitnessAnswers) -> Iterator[Finding]:
+    """The newest backup stands for the earlier ones, which it continues; a safety snapshot does not."""
+    inventory = survey.take_inventory()
+    for snapshot in select_snapshots_to_compare(inventory, name):
+        is_proved = compare_copies(inventory.get(name), snapshot) == Containment.CONTAINS
+        if not is_proved and snapshot.name in answers.witnessed_names:
+            yield Finding("ok", "backups", f"it has the lease of backup {snapshot.name}, so it was not reset since")
+        elif not is_proved:
+            reason: Wording = "neither a hash nor a lease shows that the cluster has its data"
+            remedy: Wording = Message("take a backup: ", Command("snapshot-backup", cluster=survey.cluster))
+            if answers.error:
+                reason, remedy = answers.error.message, answers.error.remedy or ""
+            text = Message(f"not compared with snapshot {snapshot.name}: ", reason)
+            yield Finding("skipped", "backups", text, None, remedy)
+            return
         if snapshot.kind == "backup":
             return
-
-
-def _report_unproved_snapshot(survey: CopySurvey, serving: DataCopy) -> Iterator[Finding]:
-    serving = survey.take_inventory().get(serving.name)
-    for snapshot in _select_newest_snapshots(survey, serving):
-        if compare_copies(serving, snapshot) != Containment.CONTAINS:
-            text = f"not compared with snapshot {snapshot.name}; the next backup or a deep check does that"
-            yield Finding("skipped", "backups", text, None, build_deep_check_command(survey.cluster))
-            return
-
-
-def _compare_deeply(survey: CopySurvey, serving: DataCopy) -> Iterator[Finding]:
-    """Compare by hash, and then by keys. Not by keys with a rebuilt member's data: that may be damaged."""
-    newest_names = {snapshot.name for snapshot in _select_newest_snapshots(survey, serving)}
-    inventory, unproved_snapshots = survey.take_inventory(), list[DataCopy]()
-    for snapshot in select_snapshots_to_compare(inventory, serving.name):
-        reason: Wording = "its revision is compacted"
-        try:
-            result = survey.compare_with_snapshot(serving, survey.members.read_cluster_hash, snapshot)
-        except EtcdFlowsError as error:
-            result, reason = Containment.PRESUMABLY_CONTAINS, error.message
-        if result != Containment.PRESUMABLY_CONTAINS or snapshot.name not in newest_names:
-            continue
-        if snapshot.kind == "backup" or snapshot.cluster_revision is not None:
-            unproved_snapshots.append(snapshot)
-        else:
-            yield Finding("skipped", "backups", Message(f"not compared with snapshot {snapshot.name}: ", reason))
-    if not unproved_snapshots:
-        return
-    name = unproved_snapshots[-1].name
-    try:
-        compare_cluster_by_keys(survey, inventory.get(serving.name), unproved_snapshots)
-    except EtcdFlowsError as error:
-        text = Message(f"not compared with snapshot {name}: ", error.message)
-        yield Finding("skipped", "backups", text, None, error.remedy or "")
-        return
-    if survey.take_inventory().get(name).difference is None:
-        yield Finding("ok", "backups", f"no key contradicts snapshot {name}")

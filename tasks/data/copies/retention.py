@@ -24,12 +24,12 @@ from datetime import datetime
 from itertools import pairwise
 
 from tasks.base.config.snapshots import RetentionSettings
-from tasks.data.copies.backup_pairs import list_uncompared_pairs
 from tasks.data.copies.change_retention import find_possible_base_snapshot_ids
 from tasks.data.copies.containment import Purpose, contains
 from tasks.data.copies.inventory import Inventory
 from tasks.data.copies.retention_rules import RetentionCandidate, decide_retention
 from tasks.data.copies.stored_copies import list_stored_copies
+from tasks.data.copies.witnesses import find_uncompared_ids
 from tasks.data.snapshots.catalog import Catalog, IgnoredManifest
 from tasks.data.snapshots.format.manifest import parse_snapshot_id_time
 from tasks.data.snapshots.verify.drills import list_recorded_drills
@@ -57,13 +57,12 @@ def assess_snapshots(
     for inventory in inventories:
         reasons |= _find_undecided_differences(inventory)
     last_ids = set(_find_ends_of_histories(catalog, inventories[-1]))
-    pairs = list_uncompared_pairs(inventories[-1], stored_views[-1])
-    uncompared_ids = {copy.name for pair in pairs if pair.is_due for copy in (pair.earlier, pair.later)}
+    uncompared_ids = set(find_uncompared_ids(inventories[-1], stored_views[-1], now))
     candidates = [
         replace(
             candidate,
             ends_history=candidate.id in last_ids,
-            awaits_comparison=candidate.id in uncompared_ids,
+            is_uncompared=candidate.id in uncompared_ids,
             is_restore_source=candidate.id in restore_source_ids,
             inventory_reason=reasons.get(candidate.id, ""),
         )

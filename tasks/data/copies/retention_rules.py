@@ -17,8 +17,8 @@ There are three kinds of rules, the strongest first:
    last one with its data. A manual backup that was given a reason is kept for as long as a safety snapshot: someone
    wants this very state, which no later backup replaces. A snapshot that stored changes start from is kept with them.
    The snapshot of the last drill, of any kind, is kept until the next drill, since its result would be deleted with it;
-   but only for :data:`DRILL_RESULT_KEEP_DAYS`, since there may be no next one. A backup and the next one are kept
-   until they were compared (:mod:`.backup_pairs`): the cluster may have been reset between them.
+   but only for :data:`DRILL_RESULT_KEEP_DAYS`, since there may be no next one. A backup is kept until a later one
+   is known to continue it (:mod:`.witnesses`): the cluster may have been reset between them.
 
 ``max_age`` overrides rule 3, and rule 2 for imported snapshots, but never rule 1.
 
@@ -73,7 +73,7 @@ class RetentionCandidate:
     pinned: bool = False
     locked_until: datetime | None = None  # the store refuses its removal until then (object lock), UTC
     ends_history: bool = False  # whether the next backup does not contain it, as after a restore or a reset
-    awaits_comparison: bool = False  # whether it has yet to be compared with the next backup, or the previous one
+    is_uncompared: bool = False  # whether the cluster may have been reset between it and the next backup
     has_reason: bool = False  # whether the one who asked for it has said why
     is_base_snapshot: bool = False  # whether stored changes can't be restored without it
     is_restore_source: bool = False  # whether an unfinished restore starts from it
@@ -137,8 +137,8 @@ def decide_retention(
     for candidate in ordered:
         if candidate.last_drill_at and now - candidate.last_drill_at <= timedelta(days=DRILL_RESULT_KEEP_DAYS):
             kept_by_rules.setdefault(candidate.id, []).append("has the result of the last drill")
-        if candidate.awaits_comparison:
-            kept_by_rules.setdefault(candidate.id, []).append("needed for a comparison of backups")
+        if candidate.is_uncompared:
+            kept_by_rules.setdefault(candidate.id, []).append("not compared with the next backup")
     protected = _protected_snapshots(ordered, regular, settings, now)
     decisions = []
     for candidate in ordered:

@@ -29,6 +29,7 @@ class StoredCopies:
     Args:
         entries: The best entry for each copy, by the copy's name.
         marks: The marks of all stores, by the snapshot's id.
+        leases: The ``witness_lease`` of each snapshot, also of damaged ones, by its id.
         recorded_revisions: The revisions from the marks; they count even if their snapshot has been damaged since.
     """
 
@@ -36,6 +37,7 @@ class StoredCopies:
     decisions: frozenset[Decision]
     entries: Mapping[str, CatalogEntry]
     marks: Mapping[str, Sequence[Mark]]
+    leases: Mapping[str, str | None]
     recorded_revisions: frozenset[ClusterRevision]
 
     def take_inventory(
@@ -89,7 +91,8 @@ def list_stored_copies(catalogs: Sequence[Catalog]) -> StoredCopies:
     for entry in all_entries:
         if entry.manifest.started >= decided_at:  # a confirmation ends a mark, whatever the clock of its writer said
             recorded_revisions.update(_list_recorded_revisions(entry.manifest, marks[entry.id]))
-    return StoredCopies(copies, decisions, entries, marks, frozenset(recorded_revisions))
+    leases = {entry.id: entry.manifest.witness_lease for entry in all_entries}
+    return StoredCopies(copies, decisions, entries, marks, leases, frozenset(recorded_revisions))
 
 
 def describe_entry(entry: CatalogEntry, marks: Sequence[Mark] = ()) -> DataCopy:
@@ -151,17 +154,17 @@ def _verification_rank(entry: CatalogEntry) -> int:
 def _describe_difference(splits: Sequence[Split]) -> Difference | None:
     if not splits:
         return None
-    split = min(splits, key=lambda split: (_DIFFERENCE_KINDS.index(split.difference), split.revision))
+    split = min(
+        splits, key=lambda split: (split.is_lease_missing, _DIFFERENCE_KINDS.index(split.difference), split.revision)
+    )
     if split.difference == "revision":
         return Difference("revision", split.since, split.revision)
-    return Difference(split.difference)
+    return Difference("lease" if split.is_lease_missing else split.difference)
 
 
 def _list_decisions(copies: Iterable[DataCopy], entries: Mapping[str, CatalogEntry]) -> frozenset[Decision]:
     """The restores and confirmations in the manifests. A snapshot with another hash than its cluster gives up none."""
-    manifests = [
-        entries[copy.name].manifest for copy in copies if copy.difference is None or copy.difference.kind == "revision"
-    ]
+    manifests = [entries[copy.name].manifest for copy in copies if not copy.has_other_hash]
     decisions = list_restore_decisions({manifest.timeline for manifest in manifests if manifest.timeline})
     decisions.update(Decision(manifest.started) for manifest in manifests if manifest.is_confirmed)
     return frozenset(decisions)

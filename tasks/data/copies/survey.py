@@ -38,7 +38,7 @@ from tasks.data.copies.marks import (
     write_marks,
 )
 from tasks.data.copies.stored_copies import StoredCopies, list_stored_copies
-from tasks.data.snapshots.catalog import Catalog
+from tasks.data.snapshots.catalog import Catalog, open_repository
 from tasks.data.snapshots.format.marks import Mark
 from tasks.errors import EtcdFlowsError, StoreError
 from tasks.machines.etcd.members import HashKV
@@ -56,7 +56,7 @@ def select_snapshots_to_compare(inventory: Inventory, name: str) -> list[DataCop
     current = inventory.find(name)
     if current is None:
         return []
-    different = [copy for copy in inventory.heads if copy.difference and copy.difference.kind == "hash"]
+    different = [copy for copy in inventory.heads if copy.difference and copy.difference.kind in ("hash", "lease")]
     newest_different_time = max((copy.time for copy in different if copy.is_stored), default=0.0)
     snapshots = [
         copy
@@ -107,6 +107,11 @@ class CopySurvey:
         return stored.take_inventory(
             datetime.now(UTC), host_copies, list_host_decisions(self.state) if self.state else ()
         )
+
+    def read_stores_again(self) -> StoredCopies:
+        """Return what the stores have by now. The survey keeps its catalogs, which its members were asked after."""
+        with open_repository(self.cluster) as repository:
+            return list_stored_copies(repository.catalogs)
 
     def add_hash(self, name: str, hashkv: HashKV | None) -> None:
         """Remember a hash of the copy with this name; None stands for one that could not be read."""
@@ -168,9 +173,15 @@ class CopySurvey:
         current = inventory.get(name)
         for head in inventory.heads:
             if may_have_been_restored_from(current, head):
-                with suppress(EtcdFlowsError):
-                    if self.compare_with_snapshot(current, read_hash, head) == Containment.UNKNOWN:
-                        self._compare_with_bumped_snapshot(current, read_hash, head)
+                self.compare_with_possible_origin(current, read_hash, head)
+
+    def compare_with_possible_origin(self, current: DataCopy, read_hash: HashReader, snapshot: DataCopy) -> Containment:
+        """Like :meth:`compare_with_snapshot`, if ``current`` may have been restored from it by hand. Never raises."""
+        with suppress(EtcdFlowsError):
+            result = self.compare_with_snapshot(current, read_hash, snapshot)
+            if result in (Containment.UNKNOWN, Containment.PRESUMABLY_CONTAINS):
+                self._compare_with_bumped_snapshot(current, read_hash, snapshot)
+        return compare_copies(self._with_read_hashes(current), self._with_read_hashes(snapshot))
 
     def _compare_with_bumped_snapshot(self, current: DataCopy, read_hash: HashReader, snapshot: DataCopy) -> None:
         """With --bump-revision and --mark-compacted, the history is gone: do the same to the snapshot, and compare."""

@@ -63,7 +63,8 @@ def _measurement_findings(observation: Observation) -> Iterator[Finding]:
         leases = max(metrics.leases for metrics in metrics_by_member.values())
         is_measured = all(metrics.fsync_p99_seconds is not None for metrics in metrics_by_member.values())
         disks = "fast enough" if is_measured else "too few samples"
-        yield Finding.ok(f"since etcd was started, disks: {disks}; watchers: {watchers}, leases: {leases}")
+        counts = f"watchers: {watchers}, leases: {leases}{' (backups leave some, too)' if leases else ''}"
+        yield Finding.ok(f"since etcd was started, disks: {disks}; {counts}")
 
 
 def _leader_with_followers(observation: Observation) -> Iterator[tuple[Cluster, str, Iterable[str]]]:

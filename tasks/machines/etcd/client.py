@@ -5,6 +5,7 @@ without details. Each call here is one request with one deadline, after a login 
 """
 
 import json
+import secrets
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import cache
@@ -33,6 +34,7 @@ from tasks.machines.etcd.members import (
     AuthStatus,
     ClusterView,
     HashKV,
+    LeaseStatus,
     MemberListEntry,
     MemberStatus,
     parse_alarms,
@@ -426,9 +428,21 @@ class EtcdClient(MemberConnection):
             )
             self._send("clearing the alarm", self._raw.maintenancestub.Alarm, request)
 
-    def grant_lease(self, seconds: int) -> None:
+    def grant_lease(self, seconds: int) -> str:
         """See :class:`~tasks.machines.etcd.connection.MemberConnection`."""
-        self._send("lease", self._raw.leasestub.LeaseGrant, _rpc.LeaseGrantRequest(TTL=seconds))
+        # etcd's own ids are a counter, which a machine repeats if it is reset to an image with its memory.
+        request = _rpc.LeaseGrantRequest(TTL=seconds, ID=secrets.randbits(63))
+        return f"{self._send('lease', self._raw.leasestub.LeaseGrant, request).ID:x}"
+
+    def read_lease(self, lease_id: str) -> LeaseStatus:
+        """See :class:`~tasks.machines.etcd.connection.MemberConnection`."""
+        request = _rpc.LeaseTimeToLiveRequest(ID=int(lease_id, 16), keys=True)
+        response = self._send("lease", self._raw.leasestub.LeaseTimeToLive, request)
+        return LeaseStatus(f"{response.header.cluster_id:x}", response.grantedTTL, bool(response.keys))
+
+    def revoke_lease(self, lease_id: str) -> None:
+        """See :class:`~tasks.machines.etcd.connection.MemberConnection`."""
+        self._send("revoking a lease", self._raw.leasestub.LeaseRevoke, _rpc.LeaseRevokeRequest(ID=int(lease_id, 16)))
 
     def _send(self, what: str, method: Callable[..., Any], request: Any, timeout: float | None = None) -> Any:
         """Call a method of a stub, and return its response; ``what`` is the request, for messages."""

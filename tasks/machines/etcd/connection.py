@@ -10,7 +10,15 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Self
 
-from tasks.machines.etcd.members import Alarm, AuthStatus, ClusterView, HashKV, MemberListEntry, MemberStatus
+from tasks.machines.etcd.members import (
+    Alarm,
+    AuthStatus,
+    ClusterView,
+    HashKV,
+    LeaseStatus,
+    MemberListEntry,
+    MemberStatus,
+)
 
 #: Seconds for a request that takes a member no time.
 REQUEST_TIMEOUT_SECONDS = 5.0
@@ -123,9 +131,17 @@ class MemberConnection(ABC):
         """Clear all alarms of all members."""
 
     @abstractmethod
-    def grant_lease(self, seconds: int) -> None:
-        """Create a lease without keys, which shows that the member accepts writes without changing any key.
+    def grant_lease(self, seconds: int) -> str:
+        """Create a lease, which changes no key, and return its hexadecimal id; needs a quorum.
 
         Raises:
             DatabaseFull: It refuses writes.
         """
+
+    @abstractmethod
+    def read_lease(self, lease_id: str) -> LeaseStatus:
+        """Ask the leader about a lease, which need not exist."""
+
+    @abstractmethod
+    def revoke_lease(self, lease_id: str) -> None:
+        """Delete a lease and its keys; needs a quorum."""

@@ -31,6 +31,7 @@ from tasks.machines.etcd.members import (
     AuthStatus,
     ClusterView,
     HashKV,
+    LeaseStatus,
     MemberListEntry,
     MemberStatus,
     last_error_line,
@@ -198,9 +199,19 @@ class EtcdctlConnection(MemberConnection):
         """See :class:`~tasks.machines.etcd.connection.MemberConnection`."""
         self._send("clearing the alarm", "alarm disarm")
 
-    def grant_lease(self, seconds: int) -> None:
+    def grant_lease(self, seconds: int) -> str:
         """See :class:`~tasks.machines.etcd.connection.MemberConnection`."""
-        self._send("lease", f"lease grant {seconds}")
+        return f"{self._parse_field(self._send('lease', f'lease grant {seconds} -w fields'), 'ID'):x}"
+
+    def read_lease(self, lease_id: str) -> LeaseStatus:
+        """See :class:`~tasks.machines.etcd.connection.MemberConnection`."""
+        text = self._send("lease", f"lease timetolive {shlex.quote(lease_id)} --keys -w fields")
+        cluster_id, ttl = self._parse_field(text, "ClusterID"), self._parse_field(text, "GrantedTTL")
+        return LeaseStatus(f"{cluster_id:x}", ttl, '\n"Key" : ' in text)
+
+    def revoke_lease(self, lease_id: str) -> None:
+        """See :class:`~tasks.machines.etcd.connection.MemberConnection`."""
+        self._send("revoking a lease", f"lease revoke {shlex.quote(lease_id)}")
 
     def _send(self, what: str, arguments: str, timeout: float | None = None) -> str:
         """Run etcdctl, and return its output.

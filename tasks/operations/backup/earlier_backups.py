@@ -18,6 +18,7 @@ from tasks.data.copies.lost_keys import LostKeys, find_newly_lost_keys
 from tasks.data.copies.missing_data import compare_backup_with_earlier_ones, list_outvoted_reminders
 from tasks.data.copies.survey import CopySurvey
 from tasks.data.snapshots.capture.member import read_source_hash
+from tasks.data.snapshots.capture.witness_records import read_witness_records
 from tasks.data.snapshots.catalog import Catalog, read_repository
 from tasks.data.snapshots.format.manifest import Manifest
 from tasks.data.snapshots.format.marks import Pin
@@ -26,6 +27,8 @@ from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.errors import EtcdFlowsError
 from tasks.machines.etcd.connect import MemberAddress
 from tasks.machines.etcd.tasks import get_cluster_revision
+from tasks.machines.etcd.witness import has_witness
+from tasks.operations.backup.witness_removal import revoke_earlier_witnesses
 
 
 @dataclass(frozen=True)
@@ -59,12 +62,16 @@ def compare_new_backup(
         stores: The stores that have the new backup, by name.
         source: The member that was backed up.
     """
+    witness_records = read_witness_records(cluster)
     repository = read_repository(cluster, stores, load_trusted_public_keys(cluster))
     survey = CopySurvey(cluster, repository.filter_by_cluster_uuid(manifest.cluster_uuid).catalogs)
     if manifest.id not in survey.stored.entries:
         return BackupComparison()
     read_hash, read_revision = partial(read_source_hash, source), partial(get_cluster_revision, source)
-    missing_data, given_up = compare_backup_with_earlier_ones(survey, manifest.id, read_hash, read_revision)
+    ask = partial(has_witness, source, manifest.etcd_cluster_id)
+    missing_data, given_up = compare_backup_with_earlier_ones(survey, manifest.id, read_hash, read_revision, ask)
+    if manifest.witness_lease and not survey.recording_errors:
+        revoke_earlier_witnesses(survey, manifest.id, source, stores, witness_records)
     if missing_data:
         next_step = Command("check-cluster", cluster=cluster)
         publish_fault("changes.replaced", cluster.name, missing_data, next_step)

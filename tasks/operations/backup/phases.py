@@ -344,7 +344,7 @@ def plan_comparison(backup: Backup) -> ClusterPhase:
         source = backup.sources.addresses[snapshot.source.name]
         backup.comparison = compare_new_backup(backup.cluster, backup.stores_with_snapshot, snapshot.manifest, source)
 
-    summary = "compare revisions, hashes and numbers of keys; if many keys are gone, pin the backup that has them"
+    summary = "compare revisions, hashes, leases and key counts; if many keys are gone, pin the backup that has them"
     if backup.is_confirmed:
         summary = "record that this data is right: earlier snapshots no longer count, but can be restored by their ids"
     step = Step("", "compare", summary)

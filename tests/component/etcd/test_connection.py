@@ -19,14 +19,14 @@ from tasks.errors import AccessDenied, HostError
 from tasks.machines.etcd.connect import connect_endpoint, connect_member
 from tasks.machines.etcd.connection import MemberConnection
 from tasks.machines.etcd.errors import DatabaseFull, HistoryCompacted, LoginFailed
-from tasks.machines.etcd.members import AuthStatus, parse_alarms
+from tasks.machines.etcd.members import WITNESS_TTL_SECONDS, AuthStatus, parse_alarms
 from tasks.machines.hosts.kinds.own_setup import ETCDCTL_CERT_NAME
 from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
 from tasks.machines.ssh.shell import Shell, close_all_connections
 from tasks.machines.ssh.tunnel import open_ssh_tunnel
 from tasks.operations.restore.nearby_data import RunningMember
 from tests.lab.system import wait_until
-from tests.support.etcd.members import Member, prepare_members
+from tests.support.etcd.members import Member, prepare_members, raw_client
 from tests.support.snapshots.etcd_tools import snapshot_revision
 from tests.support.ssh.sshd import Sshd
 
@@ -100,6 +100,19 @@ def test_the_status_has_the_same_fields_in_all_ways(members: list[Member], conne
     if not version.startswith("3.5."):
         wait_until("it reports the version of its data", lambda: connection.status().storage_version != "", 20)
         assert status.quota_bytes == QUOTA_BYTES
+
+
+def test_a_lease_is_granted_read_and_revoked_through_any_member(members: list[Member], connect: Connect) -> None:
+    first, second = map(connect, members)
+    status, lease_id = first.status(), first.grant_lease(WITNESS_TTL_SECONDS)
+    assert first.read_lease(lease_id) == second.read_lease(lease_id) == (status.cluster_id, WITNESS_TTL_SECONDS, False)
+    assert first.status().revision == status.revision
+    with members[0].client() as client:
+        raw_client(client).put("/leased", "value", lease=int(lease_id, 16))
+    assert first.read_lease(lease_id).has_keys
+    second.revoke_lease(lease_id)
+    wait_until("the leader has applied that", lambda: not first.read_lease(lease_id).ttl, 10)
+    assert first.read_lease(lease_id) == second.read_lease(lease_id) == (status.cluster_id, 0, False)
 
 
 def test_the_member_list_and_the_view_name_all_members(members: list[Member], connect: Connect) -> None:

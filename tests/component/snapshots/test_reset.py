@@ -1,6 +1,7 @@
 """A real member is reset to an image, passes its last backup, and compacts: backups, checks and retention."""
 
 import shutil
+import subprocess
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -9,7 +10,9 @@ from typing import Any
 import pytest
 import yaml
 
+from tasks.data.copies.host_copies import RunningMembers
 from tests.support.cli.outputs import assert_matches_schema, invoke
+from tests.support.etcd.loopback import CLI
 from tests.support.etcd.members import Member, raw_client
 from tests.support.snapshots.encryption import IDENTITY, RECIPIENT
 
@@ -51,6 +54,15 @@ class Site:
     def reset(self) -> None:
         self.copy_data(self.directory / "image", self.member.host.paths.data_dir)
         self.write_and_compact("other", 12)
+
+    def list_leases(self) -> set[str]:
+        return set(self.member.etcdctl("lease", "list").stdout.split()[3:])
+
+    def edit(self, section: str, **settings: Any) -> None:
+        file = self.directory / "k.yaml"
+        content = yaml.safe_load(file.read_text())
+        content[section] |= settings
+        file.write_text(yaml.safe_dump(content))
 
     def list_ids(self) -> set[str]:
         return {path.stem for path in (self.directory / "backups/k/manifests").iterdir()}
@@ -100,51 +112,129 @@ def test_the_next_backup_notices_it_and_the_lost_keys_are_kept_until_a_confirmat
     assert site.judge_data()[0] == "kept"
 
 
-def test_without_a_backup_only_a_deep_check_can_tell_and_it_records_that(site: Site) -> None:
+def test_the_hourly_check_notices_it_without_the_age_key_although_only_one_key_was_overwritten(site: Site) -> None:
     precious = site.back_up()
-    site.reset()
+    site.copy_data(site.directory / "image", site.member.host.paths.data_dir)
+    with site.member.client() as client:
+        raw_client(client).compact(max(client.put(b"/leader", b"v") for _ in range(12)), physical=True)
+    (site.directory / "age.key").unlink()
     state, evidence = site.judge_data()
-    assert (state, f"not compared with snapshot {precious}" in evidence) == ("not made", True)
-    assert site.judge_data("--deep")[0] == "broken"
-    assert site.judge_data()[0] == "broken"
-
-
-def test_compactions_alone_are_no_difference_and_keep_no_backup(site: Site) -> None:
-    site.back_up()
-    site.write_and_compact("precious", 3)
-    newest = site.back_up()
-    assert site.list_ids() == {newest}
-    site.write_and_compact("old", 3)
-    assert site.judge_data("--deep") == ("kept", f"no key contradicts snapshot {newest}")
-
-
-def test_a_backup_is_kept_until_a_comparison_that_has_failed_is_repeated(site: Site) -> None:
-    precious = site.back_up()
-    site.reset()
-    (data,) = (site.directory / "backups/k/data" / precious).iterdir()
-    content = data.read_bytes()
-    data.chmod(0o600)
-    data.write_bytes(content[::-1])
-    site.back_up()
-    site.run("prune-snapshots")
-    assert precious in site.list_ids()
-    state, evidence = site.judge_data()
-    assert (state, f"not compared with {precious}" in evidence) == ("not made", True)
-
-    data.write_bytes(content)
+    assert (state, precious in evidence, "only revoked" in evidence) == ("broken", True, True)
     site.back_up(code=1)
-    assert site.judge_data()[0] == "broken"
+    assert precious in site.list_ids()
 
 
-def test_a_machine_without_the_age_key_says_so_and_one_with_it_compares_later(site: Site) -> None:
-    file, key = site.directory / "k.yaml", site.directory / "age.key"
-    file.write_text(file.read_text().replace("last: 1", "last: 2"))
-    key.rename(key.with_suffix(".away"))
-    precious = site.back_up()
-    site.reset()
+def test_a_busy_cluster_has_its_data_and_one_lease_and_no_snapshot_is_read(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr("tasks.data.copies.hash_readers.download_snapshot")
+    for _ in range(3):
+        newest = site.back_up()
+        site.write_and_compact("precious", 3)
+    assert (site.list_ids(), len(site.list_leases())) == ({newest}, 1)
+    assert site.judge_data() == ("kept", f"it has the lease of backup {newest}, so it was not reset since")
+
+
+@pytest.mark.parametrize(("is_compacted", "expected"), [(False, "kept"), (True, "broken")])
+def test_a_revoked_lease_is_missing_data_unless_a_hash_shows_more(
+    site: Site, is_compacted: bool, expected: str
+) -> None:
     site.back_up()
-    state, evidence = site.judge_data("--deep")
-    assert (state, f"not compared with {precious}: this machine lacks the age key" in evidence) == ("not made", True)
+    site.member.etcdctl("lease", "revoke", *site.list_leases())
+    if is_compacted:
+        site.write_and_compact("later", 3)
+    assert site.judge_data()[0] == expected
+    site.write_and_compact("later", 3)
+    site.back_up(code=int(is_compacted))
 
-    key.with_suffix(".away").rename(key)
-    assert site.judge_data("--deep")[0] == "broken"
+
+def test_a_lease_that_has_got_a_key_is_not_revoked(site: Site) -> None:
+    site.back_up()
+    site.member.etcdctl("put", "/attached", "v", "--lease", *site.list_leases())
+    site.back_up()
+    assert "/attached" in site.member.etcdctl("get", "/attached").stdout
+
+
+def test_a_full_cluster_is_backed_up_without_a_lease_and_that_backup_stays(site: Site) -> None:
+    site.back_up()
+    with site.member.client() as client:
+        raw_client(client).create_alarm(int(client.status().member_id, 16))
+        raw_client(client).delete("/old/0")
+        full = site.back_up()
+        client.clear_alarms()
+    site.write_and_compact("later", 3)
+    state, evidence = site.judge_data()
+    assert (state, f"not compared with snapshot {full}" in evidence) == ("not made", True)
+    for _ in range(2):
+        newest = site.back_up()
+        site.write_and_compact("later", 3)
+    assert (site.list_ids(), site.judge_data()[0], len(site.list_leases())) == ({full, newest}, "kept", 1)
+
+
+def test_a_store_that_was_away_raises_no_alarm_and_keeps_only_one_more_lease(site: Site) -> None:
+    local, other = ({"name": name, "directory": str(site.directory / name)} for name in ("backups", "other"))
+    (site.directory / "other").mkdir()
+    site.edit("snapshots", stores=[local, other])
+    site.back_up()
+    (site.directory / "other").rename(site.directory / "away")
+    for _ in range(3):
+        site.write_and_compact("later", 3)
+        site.back_up(code=1)
+    assert len(site.list_leases()) == 2
+    (site.directory / "away").rename(site.directory / "other")
+    site.edit("snapshots", stores=[other])
+    assert site.judge_data()[0] == "kept"
+    site.edit("snapshots", stores=[local, other])
+    site.back_up()
+    assert len(site.list_leases()) == 1
+
+
+def test_machines_revoke_only_their_own_leases_also_without_their_records(site: Site) -> None:
+    keys = []
+    for name in ("first", "second"):
+        site.edit("pki", state_dir=str(site.directory / name))
+        keys.append(invoke(["snapshots", "key", str(site.directory / "k.yaml")]).stdout.strip())
+    site.edit("snapshots", signing={"trusted_keys": keys}, retention={"last": 9})
+    for name in ("first", "second", "second", "first", "second"):
+        site.edit("pki", state_dir=str(site.directory / name))
+        shutil.rmtree(site.directory / name / "clusters/k/witnesses", ignore_errors=True)
+        site.back_up()
+        site.write_and_compact("later", 3)
+    assert (site.judge_data()[0], len(site.list_leases())) == ("kept", 2)
+
+
+@pytest.mark.parametrize(
+    "step",
+    [
+        "tasks.data.snapshots.capture.upload.sign_manifest",
+        "tasks.operations.backup.earlier_backups.compare_backup_with_earlier_ones",
+        "tasks.operations.backup.earlier_backups.revoke_earlier_witnesses",
+    ],
+)
+def test_the_next_backup_finishes_what_failed_runs_have_left(site: Site, step: str) -> None:
+    site.back_up()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.delattr(step)
+        for _ in range(2):
+            site.write_and_compact("later", 3)
+            assert invoke(["snapshot-backup", str(site.directory / "k.yaml")]).exit_code
+    assert (site.judge_data()[0], len(site.list_leases())) == ("kept", 3)
+    newest = site.back_up()
+    assert (site.list_ids(), len(site.list_leases())) == ({newest}, 1)
+
+
+def test_a_backup_between_the_listing_of_a_check_and_its_question_raises_no_alarm(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site.back_up()
+    site.write_and_compact("later", 3)
+    has_witness = RunningMembers.has_witness
+
+    def back_up_first(members: RunningMembers, lease_id: str) -> bool:
+        subprocess.run([*CLI, "snapshot-backup", site.directory / "k.yaml"], check=True, capture_output=True)
+        return has_witness(members, lease_id)
+
+    monkeypatch.setattr(RunningMembers, "has_witness", back_up_first)
+    assert site.judge_data()[0] == "not made"
+    monkeypatch.undo()
+    assert site.judge_data()[0] == "kept"

@@ -16,8 +16,9 @@ from tasks.data.copies.inventory import Inventory
 from tasks.data.copies.missing_data import MissingData, compare_backup_with_earlier_ones, compare_serving_cluster
 from tasks.data.copies.retention import assess_snapshots
 from tasks.data.copies.retention_rules import decide_retention
-from tasks.data.copies.stored_copies import list_stored_copies
+from tasks.data.copies.stored_copies import StoredCopies, list_stored_copies
 from tasks.data.copies.survey import CopySurvey
+from tasks.data.copies.witnesses import list_witnesses
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry
 from tasks.data.snapshots.catalog.status import BackupStatus
 from tasks.machines.etcd.members import HashKV, MemberStatus
@@ -36,6 +37,7 @@ class Data(NamedTuple):
     timeline: Timeline
     cluster_id: str
     writes: tuple[int, ...]
+    leases: frozenset[str] = frozenset()
 
     def hash_at(self, revision: int) -> int:
         """Stands for etcd's hash."""
@@ -54,6 +56,16 @@ class _ModelMembers(RunningMembers):
     def read_cluster_revision(self) -> int:
         return self.history.revision
 
+    def has_witness(self, lease_id: str) -> bool:
+        return lease_id in self.history.data.leases
+
+
+class _ModelSurvey(CopySurvey):
+    """No other run changes its store."""
+
+    def read_stores_again(self) -> StoredCopies:
+        return self.stored
+
 
 @dataclass
 class TimelineHistory:
@@ -61,12 +73,14 @@ class TimelineHistory:
 
     Args:
         has_hashes: Whether hashes can be compared; they can't if the cluster is compacted between two backups.
+        has_leases: Whether backups get a witness.
 
     Attributes:
         required_writes: The writes that have been in a snapshot, and that no restore and no confirmation has given up.
     """
 
     has_hashes: bool = True
+    has_leases: bool = False
     now: datetime = NOW
     entries: dict[str, CatalogEntry] = field(default_factory=dict)
     contents: dict[str, Data] = field(default_factory=dict)
@@ -131,10 +145,15 @@ class TimelineHistory:
         """Take a backup, and compare it as snapshot-backup does; returns its id."""
         if is_confirmed:
             self.required_writes.clear()
-        new_id = self._store(self.data, keys=1, is_confirmed=is_confirmed)
+        lease_id = f"{next(self.numbers):x}" if self.has_leases else None
+        new_id = self._store(self.data, keys=1, is_confirmed=is_confirmed, witness_lease=lease_id)
+        leases = self.data.leases.union(filter(None, [lease_id]))
         self.required_writes.update(self.data.writes[1:])
         with self._survey(RunningMembers()) as survey:
-            compare_backup_with_earlier_ones(survey, new_id, self.read_hash, lambda: self.revision)
+            compare_backup_with_earlier_ones(survey, new_id, self.read_hash, lambda: self.revision, leases.__contains__)
+            inventory = survey.take_inventory()
+            witnesses = list_witnesses(inventory, survey.stored, inventory.get(new_id))
+        self.data = self.data._replace(leases=leases.intersection(witness.lease_id for witness in witnesses))
         return new_id
 
     def back_up_without_quorum(self, lag: int) -> None:
@@ -168,7 +187,7 @@ class TimelineHistory:
         """A plan has its marks only in its catalog; they are taken from there."""
         with Run() as run:
             run.is_plan_only = True
-            survey = CopySurvey(_CLUSTER, [self.catalog], members)
+            survey = _ModelSurvey(_CLUSTER, [self.catalog], members)
             yield survey
         self.entries |= {entry.id: entry for entry in survey.catalogs[0].entries}
 

@@ -361,6 +361,37 @@ def test_without_hashes_a_check_that_sees_a_lower_revision_is_enough(events: lis
         assert history.check() or not lacks_writes
 
 
+@given(events_of(ALL_EVENTS), st.booleans())
+@example([("write", 1), ("back_up", 0), ("reset", 0), ("write", 5), ("back_up", 0), ("prune", 5)], False)
+def test_the_witnesses_show_every_reset_without_a_hash_or_a_lower_revision(
+    events: list[Event], has_hashes: bool
+) -> None:
+    history = TimelineHistory(has_hashes, has_leases=True)
+    for event in events:
+        apply_event(history, *event)
+        assert_heads_have_all_writes(history)
+        assert history.check() or history.required_writes <= set(history.data.writes)
+
+
+@given(events_of(OWN_EVENTS))
+def test_the_witnesses_raise_no_false_alarm_and_one_is_left(events: list[Event]) -> None:
+    history = TimelineHistory(has_hashes=False, has_leases=True)
+    for event in events:
+        apply_event(history, *event)
+        assert history.check() is None
+        assert len(history.data.leases) == 1
+
+
+def test_a_witness_that_is_back_ends_the_difference() -> None:
+    history = TimelineHistory(has_hashes=False, has_leases=True)
+    history.write(3)
+    history.back_up()
+    complete_data, history.data = history.data, history.data._replace(leases=frozenset())
+    assert history.check()
+    history.data = complete_data
+    assert history.check() is None
+
+
 def test_an_equal_hash_ends_a_recorded_difference() -> None:
     history = TimelineHistory()
     history.write(3)

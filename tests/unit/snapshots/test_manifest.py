@@ -69,7 +69,7 @@ def test_every_key_is_needed_but_those_with_a_default() -> None:
     document = manifest_to_json(sample_manifest())
     defaults = {"requested_by", "reason", "notes", "written", "bundle_sha256", "timeline", "alarm", "for_changes"}
     defaults |= {"keys", "origin_cluster_id", "superseded_by", "is_confirmed", "has_kubernetes_keys"}
-    defaults |= {"kubernetes_versions", "bundled_ca", "is_comparable", "auth"}
+    defaults |= {"kubernetes_versions", "bundled_ca", "is_comparable", "auth", "witness_lease"}
     for name in document.keys() - defaults:
         with pytest.raises(ManifestError):
             manifest_from_json({key: value for key, value in document.items() if key != name})

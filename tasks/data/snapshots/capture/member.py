@@ -23,19 +23,21 @@ from tasks.machines.etcd.connect import MemberAddress, connect_member, find_host
 from tasks.machines.etcd.connection import MemberConnection, MemberSnapshot
 from tasks.machines.etcd.errors import BehindProxy
 from tasks.machines.etcd.members import (
+    WITNESS_TTL_SECONDS,
     AuthStatus,
     HashKV,
     MemberListEntry,
     MemberStatus,
     hashkv_timeout,
     may_hash_all_data,
+    parse_alarms,
 )
 
 CaptureMethod = Literal["stream", "host"]
 
-#: Seconds for the small requests around a snapshot: the member is busy.
 #: Requests through a proxy; even if it chooses at random, it leaves out one of five members once in a thousand times.
 _PROXY_SAMPLES = 40
+#: Seconds for the small requests around a snapshot: the member is busy.
 _REQUEST_TIMEOUT_SECONDS = 10.0
 
 
@@ -59,6 +61,7 @@ class SnapshotSourceFacts:
     keys: int | None = None
     origin_cluster_id: str = ""
     auth: AuthStatus | None = None
+    witness_lease: str | None = None
 
 
 @dataclass(eq=False)
@@ -72,6 +75,8 @@ class SnapshotCapture:
     facts: Callable[[], SnapshotSourceFacts]  # returns the facts, once all bytes have been read
     # `optional` for a copy of etcd's database, which has no checksum at its end
     trailer: Literal["required", "optional"] = "required"
+    # If this is set before the first byte is read, a member is asked for a witness, and this gets the lease's id.
+    on_witness: Callable[[str], None] | None = None
 
     def __iter__(self) -> Iterator[bytes]:
         return self.pieces
@@ -188,6 +193,7 @@ class MemberSnapshotCapture(SnapshotCapture):
         self._connection, self._cluster, self._name = connection, cluster, name
         self._via: CaptureMethod = via
         self._notes: list[str] = []
+        self._witness_lease: str | None = None
         self._keys = self._count_keys()  # first: the member then has all writes that the cluster had
         self._auth = self._read_auth_status()
         self._status_before = connection.status()
@@ -222,6 +228,8 @@ class MemberSnapshotCapture(SnapshotCapture):
         received_bytes = 0
         try:
             for piece in self._snapshot.pieces:
+                if self.on_witness and self._witness_lease is None:  # the snapshot has started
+                    self._witness_lease = self._grant_witness(self.on_witness)
                 received_bytes += len(piece)
                 yield piece
         except AccessDenied:  # a refusal is no interruption
@@ -229,12 +237,23 @@ class MemberSnapshotCapture(SnapshotCapture):
         except EtcdFlowsError as error:
             raise capture_interrupted_error(self._name, received_bytes, self.expected_bytes, error) from error
 
+    def _grant_witness(self, on_witness: Callable[[str], None]) -> str:
+        if self._keys is None or parse_alarms(self._status_before.errors):  # etcd would refuse it, or not answer
+            return ""
+        try:
+            lease_id = self._connection.grant_lease(WITNESS_TTL_SECONDS)
+        except EtcdFlowsError as error:
+            self._notes.append(f"the cluster did not grant the lease by which a reset is noticed: {error.message!s}")
+            return ""
+        on_witness(lease_id)
+        return lease_id
+
     def _facts(self) -> SnapshotSourceFacts:
         before, after = self._status_before, self._snapshot.read_start_status()
         if self._is_proxy:
             after = self._sample_statuses()[-1]
         facts = build_source_facts(self._via, before, after, self._hashkv, self._members, self._notes, self._keys)
-        return replace(facts, auth=self._auth)
+        return replace(facts, auth=self._auth, witness_lease=self._witness_lease)
 
     def _sample_statuses(self) -> list[MemberStatus]:
         """A proxy may take the snapshot from any member, so its revision is between the lowest and the highest."""

@@ -31,7 +31,8 @@ from tasks.data.snapshots.capture.withheld_uploads import (
     check_store_gets_data,
     load_upload_keys,
 )
-from tasks.data.snapshots.format.age_keys import EncryptionKeys, find_decryption_keys
+from tasks.data.snapshots.capture.witness_records import WitnessRecorder
+from tasks.data.snapshots.format.age_keys import EncryptionKeys
 from tasks.data.snapshots.format.codec import SnapshotCodec, choose_compression
 from tasks.data.snapshots.format.manifest import (
     IMPORTED_KINDS,
@@ -74,7 +75,6 @@ class BackupRequest:
     for_changes: bool = False  # see Manifest, as for the next ones
     superseded_by: int = 0
     is_confirmed: bool = False
-    is_comparable: bool | None = None
     allows_retired_keys: bool = False  # whether the operator has decided to use keys that later backups had dropped
 
     @property
@@ -190,8 +190,10 @@ def take_and_store_snapshot(
         started_at = datetime.now(UTC)
         snapshot_id = new_snapshot_id(started_at)
         try:
-            with open_capture(sources.addresses[member.name]) as capture:
+            with open_capture(sources.addresses[member.name]) as capture, WitnessRecorder(request.cluster) as recorder:
+                capture.on_witness = None if request.kind == "safety" else recorder.record_lease
                 stored = store_snapshot(request, target, capture, snapshot_id, started_at)
+                recorder.record_stores(stored.transferred.stored)
             return CompletedBackup(stored.manifests, stored.failed, stored.transferred, member)
         except StoreError:
             raise
@@ -370,7 +372,6 @@ class _ManifestWriter:
             cluster_uuid=request.cluster_uuid,
             timeline=request.timeline,
             for_changes=request.for_changes,
-            is_comparable=request.is_comparable,
             superseded_by=request.superseded_by,
             kubernetes_versions=self.target.control_plane.versions,
             compression=codec.compression,
@@ -444,8 +445,6 @@ def capture_to_stores(
     cluster = request.cluster
     progress = BackupProgressReporter(cluster.name)
     target = UploadTarget.from_cluster(cluster, stores, progress)
-    is_readable = target.encryption_keys is None or find_decryption_keys(cluster.snapshots) is not None
-    request = replace(request, is_comparable=is_readable)
     target.on_stored = on_stored
     target.control_plane = read_control_plane_backup(cluster, request.kind, sources)
     trusted_keys, warnings = load_trusted_public_keys(cluster), dict[str, str]()

@@ -104,8 +104,7 @@ class Manifest:
         superseded_by: Number of the timeline that replaces this data, once it is committed; 0 if there is none.
         is_confirmed: Whether the operator has confirmed that this data is right, whatever earlier snapshots have.
         for_changes: Whether continuous-backup took it, as the start of the changes that it stores.
-        is_comparable: Whether the machine that took it can also read it, and so compare it with the backup before it
-            (:mod:`tasks.data.copies.backup_pairs`). None if nothing is to be compared, and in releases up to 0.2.0.
+        is_comparable: Only in release 0.3.0: whether its keys were to be compared with the backup before it.
         bundle_sha256: SHA-256 of the recovery bundle (:mod:`tasks.data.snapshots.bundle.recovery_bundle`); empty if
             there is none.
         bundled_ca: Fingerprint of the CA whose key that bundle has; empty if it has none.
@@ -113,6 +112,8 @@ class Manifest:
         kubernetes_versions: With kubeadm, the versions of the API servers on the members' hosts, the oldest first;
             several during an upgrade. Empty if unknown.
         auth: The status of etcd's authentication just before the capture; None if unknown.
+        witness_lease: Id of the lease that was granted once the snapshot had started, in hex
+            (:mod:`tasks.data.copies.witnesses`). Empty if the cluster granted none; None if none was to be granted.
     """
 
     id: str
@@ -160,6 +161,7 @@ class Manifest:
     has_kubernetes_keys: bool = False
     kubernetes_versions: tuple[str, ...] = ()
     auth: AuthStatus | None = None
+    witness_lease: Annotated[str, Field(pattern=r"^([0-7][0-9a-f]{15}|[0-9a-f]{0,15})$")] | None = None
 
     @property
     def started_at(self) -> datetime:

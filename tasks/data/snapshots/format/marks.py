@@ -162,11 +162,12 @@ class Split(Mark):
     difference: RecordedDifferenceKind = "hash"
     revision: int = 0  # the cluster has the data up to this one; 0 if hashes differ
     since: _UnixTime = 0.0  # copies from before this time may contain the snapshot
+    is_lease_missing: bool = False  # whether the only sign is a missing witness; earlier releases read it as a hash
 
 
 @dataclass(frozen=True, kw_only=True)
 class Equal(Mark):
-    """A cluster was seen to have the snapshot's data; or, without a revision, a later backup does not contradict it.
+    """A cluster was seen to have the snapshot's data; or, without a revision, a later backup continues its history.
 
     The latter has no kind of its own, since release 0.2.0 takes a kind that it does not know for a warning and a pin.
     """
@@ -213,6 +214,7 @@ def mark_to_json(mark: Mark) -> dict[str, Any]:
         "difference": "hash",
         "since": 0.0,
         "compared_with": "",
+        "is_lease_missing": False,
     } | _FORMAT_BY_KIND[mark.kind].to_data(mark)
 
 
