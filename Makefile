@@ -31,7 +31,7 @@ S3_PACKAGES := debian-archive-keyring
 LAB_PACKAGES := systemd-container debootstrap openssh-client iproute2 e2fsprogs ca-certificates
 
 .DEFAULT_GOAL := help
-.PHONY: help venv dev demo demo-ui test test-slow test-hosts test-all coverage dist interruptions promises soak robustness lint bench audit audit-here docs pictures dashboards kubernetes-fields test-tools lab-tools lab-up lab-down lab-status releases default-release s3-server azurite prometheus clean
+.PHONY: help venv dev demo demo-ui test test-slow test-hosts test-all coverage dist interruptions promises soak robustness lint bench audit audit-here docs pictures dashboards kubernetes-fields test-tools lab-tools lab-up lab-down lab-status releases s3-server azurite prometheus clean
 
 help:
 	@sed -n 's/^# \{0,1\}//p' Makefile | sed '/^$$/q'
@@ -103,9 +103,8 @@ test-hosts: SELECTED = -m 'not extended and slow' tests/e2e tests/bench
 test-all: SELECTED = --hypothesis-profile=thorough tests/e2e tests/component tests/bench tests/unit
 # Several files in a row each run a Kubernetes control plane; on two cores, commands time out with more workers.
 test-all: WORKERS = 2
-test: default-release
-test-slow test-hosts test-all: releases azurite prometheus
-test test-slow test-hosts test-all: $(VENV)/.dev test-tools lab-tools s3-server
+test-slow test-hosts test-all: azurite prometheus
+test test-slow test-hosts test-all: $(VENV)/.dev test-tools lab-tools releases s3-server
 	$(PYTEST) $(PARALLEL) --durations=15 $(SELECTED)
 
 # Which lines and branches the tests run, also in the processes that they start; not those that are killed, or that
@@ -175,9 +174,6 @@ lab-tools:
 # Tests whose release can't be had are reported as not run, too.
 releases: $(VENV)/.dev
 	@$(BIN)/python -m tests.lab.releases >/dev/null || true
-
-default-release: $(VENV)/.dev
-	@$(BIN)/python -m tests.lab.releases default >/dev/null || true
 
 # Likewise: a real S3 server, Ceph's, unpacked from Debian packages; nothing of it is installed.
 s3-server: $(VENV)/.dev

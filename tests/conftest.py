@@ -31,7 +31,7 @@ hypothesis.settings.register_profile(
 )
 hypothesis.settings.load_profile("patient")
 
-#: What `make test` runs besides the unit tests: one of each kind of test with real programs, all with the default etcd.
+#: What `make test` runs besides the unit tests: one of each kind of test with real programs.
 QUICK_TESTS = (
     "tests/e2e/test_tutorial.py",
     "tests/component/restore/test_graph.py",
@@ -130,6 +130,22 @@ def _not_run(reporter: pytest.TerminalReporter) -> dict[str, int]:
 
 
 @pytest.fixture(scope="session")
+def empty_home(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A home directory without the releases that `make demo`, or the user's own runs, have downloaded."""
+    return tmp_path_factory.mktemp("home")
+
+
+@pytest.fixture(autouse=True)
+def _hide_the_users_home(request: pytest.FixtureRequest, empty_home: Path) -> Iterator[None]:
+    """What `make test` finds there would be missing on a new machine. Slow tests need its settings for npm and pip."""
+    with pytest.MonkeyPatch.context() as patch:
+        if not request.node.get_closest_marker("slow"):
+            patch.setenv("ETCD_FLOWS_TEST_CACHE", str(releases.cache_dir()))
+            patch.setenv("HOME", str(empty_home))
+        yield
+
+
+@pytest.fixture(scope="session")
 def lab(request: pytest.FixtureRequest) -> Lab:
     """The lab of this process. Its hosts boot when a test requests them."""
     return request.config.stash[_lab_key]
@@ -155,11 +171,10 @@ def etcd_binaries() -> Callable[[str], Path]:
 
 
 @pytest.fixture(scope="session")
-def etcd_release_dir(request: pytest.FixtureRequest) -> Path:
-    """A mirror directory, laid out like the official download tree. Only slow tests may need more than the default."""
-    has_slow_tests = any(item.get_closest_marker("slow") for item in request.session.items)
+def etcd_release_dir() -> Path:
+    """A mirror, laid out like the official download tree, with the newest release of each supported minor version."""
     try:
-        return releases.ensure_mirror(releases.VERSIONS if has_slow_tests else releases.VERSIONS[:1])
+        return releases.ensure_mirror()
     except releases.ReleaseUnavailable as error:
         pytest.skip(f"{NOT_RUN}{error}")
 

@@ -130,9 +130,9 @@ rehearse_upgrade(cluster, gather_all_facts(cluster), {(OLD, NEXT)!r}, drill_host
 @pytest.mark.extended
 def test_log_entries_that_a_new_version_cannot_read_fail_the_rehearsal(members: LoopbackCluster) -> None:
     """They are still in the log, and etcd 3.7.3 can't read them (design.md#upgrade-path)."""
-    releases.ensure_mirror(["3.7.3"])
+    release = replace(members.cluster.release, source=str(releases.ensure_mirror([OLD, NEXT, "3.7.3"])))
     # Like a quiet cluster, the copies must take no raft snapshot: etcd does not read the entries before one.
-    cluster = replace(members.cluster, etcd=members.cluster.etcd.replace(snapshot_count=100_000))
+    cluster = replace(members.cluster, release=release, etcd=members.cluster.etcd.replace(snapshot_count=100_000))
     rehearsal = rehearse_upgrade(cluster, gather_all_facts(cluster), (OLD, NEXT, "3.7.3"), drill_host=None)
     assert [stage.version for stage in rehearsal.versions] == [OLD, NEXT]
     assert "does not work with etcd 3.7.3: execute job failed: unmarshal should never fail" in rehearsal.failure

@@ -1,7 +1,7 @@
 """etcd releases for tests, in the official layout, so that the product installs them as usual.
 
 A release is looked for in the cache, then downloaded from the project's release page, then built from the published Go
-modules. Run as a script to fill the cache: ``python -m tests.lab.releases [default | VERSION...]``.
+modules. Run as a script to fill the cache: ``python -m tests.lab.releases [VERSION...]``.
 """
 
 import functools
@@ -54,17 +54,30 @@ def tarball_name(version: str) -> str:
 
 
 def ensure_mirror(versions: Sequence[str] = VERSIONS) -> Path:
-    """Return a directory in the layout of the official download site, with at least these versions.
+    """Return a directory in the layout of the official download site, with exactly these versions.
+
+    So a test can't come to depend on a release that only an earlier run has left in the cache.
 
     Raises:
         ReleaseUnavailable: A version can neither be downloaded nor built.
     """
-    top = cache_dir() / "mirror"
+    top, mirror = cache_dir() / "mirror", cache_dir() / "mirrors" / "-".join(sorted(set(versions)))
     for version in versions:
         with hold_file_lock(cache_dir() / "lock"):
             if not _has_valid_tarball(top / f"v{version}", version):
                 run_outside_lab(functools.partial(_obtain, top, version))  # the lab has no route to the internet
-    return top
+            _link_files(top / f"v{version}", mirror / f"v{version}")
+    return mirror
+
+
+def _link_files(source: Path, target: Path) -> None:
+    """Hard links, since some tests mount the mirror into a host."""
+    target.mkdir(parents=True, exist_ok=True)
+    for file in source.iterdir():
+        link = target / file.name
+        if not link.exists() or not link.samefile(file):
+            link.unlink(missing_ok=True)
+            link.hardlink_to(file)
 
 
 def ensure_binaries(version: str) -> Path:
@@ -225,6 +238,6 @@ def _check_versions(directory: Path, version: str) -> None:
 
 if __name__ == "__main__":
     try:
-        print(ensure_mirror([DEFAULT_ETCD_VERSION if word == "default" else word for word in sys.argv[1:]] or VERSIONS))
+        print(ensure_mirror(sys.argv[1:] or VERSIONS))
     except ReleaseUnavailable as problem:
         sys.exit(f"releases: {problem}")
