@@ -134,10 +134,12 @@ SABOTAGES: dict[Rule, dict[str, partial[None]]] = {
     Rule.LOSS_ANNOUNCED: {
         "members are started on older data": partial(start_members, started_copy="backup"),
         "a lower revision than a backup's is called healthy": partial(
-            check_after_reset_of_all, later_writes=0, deleted_writes=5, compacted=12
+            check_after_reset_of_all, is_noticed=False, later_writes=0, compacted=8
         ),
-        "a reset is not noticed although keys show it": partial(check_after_reset_of_all, deleted_writes=0),
-        "a reset is not noticed although nothing is compacted": partial(check_after_reset_of_all, compacted=0),
+        "a reset is not noticed after a compaction": partial(check_after_reset_of_all, is_noticed=False),
+        "a reset is not noticed although nothing is compacted": partial(
+            check_after_reset_of_all, is_noticed=False, compacted=0
+        ),
         "a rebuilt member's data is taken to be contained": partial(rebuild_a_member, verdict="equal"),
         "a rebuilt member is not compared although it can be": partial(rebuild_without_comparison, compacted=0),
         "a plan promises that nothing is lost": partial(roll_back, plan=NOTHING_LOST),

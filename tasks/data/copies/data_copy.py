@@ -71,6 +71,7 @@ class DataCopy:
         raft_index: It has applied at least this entry of its cluster's log; 0 if unknown. Changes of users, roles and
             leases create no revision, so only this orders copies with the same one.
         has_corrupt_alarm: Whether it is a snapshot of a member that was rebuilt during a CORRUPT alarm.
+        witness_lease: For a backup, the id of its witness (:mod:`.witnesses`); empty if it has none.
     """
 
     name: str
@@ -93,6 +94,7 @@ class DataCopy:
     lacks_log: bool = False
     raft_index: int = 0
     has_corrupt_alarm: bool = False
+    witness_lease: str = ""
 
     def __hash__(self) -> int:
         """Names are unique in an inventory, which would otherwise spend much of its time hashing all fields."""

@@ -18,8 +18,7 @@ from tasks.data.copies.inventory import Decision, list_restore_decisions
 from tasks.errors import EtcdFlowsError
 from tasks.machines.etcd.members import ClusterView, HashKV, MemberStatus, hashkv_timeout, may_hash_all_data
 from tasks.machines.etcd.ranking import group_by_cluster, select_largest_cluster
-from tasks.machines.etcd.tasks import get_cluster_revision, get_member_hash, get_member_status
-from tasks.machines.etcd.witness import has_witness
+from tasks.machines.etcd.tasks import get_cluster_revision, get_member_hash, get_member_status, has_witness
 from tasks.machines.hosts.facts import DataDir, HostFacts
 from tasks.machines.parallel import run_on_hosts
 from tasks.machines.timelines.host_timelines import get_data_dir_timeline

@@ -52,9 +52,10 @@ def make_equal_mark(manifest: Manifest, now: datetime, cluster_id: str, revision
     return Equal.create(manifest, now, reason, cluster_id=cluster_id, revision=revision, ends=tuple(ends))
 
 
-def make_compared_mark(manifest: Manifest, now: datetime, later_id: str) -> Equal:
+def make_continuation_mark(manifest: Manifest, now: datetime, later: Manifest) -> Equal:
     """Create the mark that a later backup continues the history of a snapshot."""
-    return Equal.create(manifest, now, f"the later backup {later_id} continues its history", compared_with=later_id)
+    reason = f"the later backup {later.id} continues its history"
+    return Equal.create(manifest, now, reason, compared_with=later.id, witness_lease=later.witness_lease or "")
 
 
 def make_uncompared_pin_mark(manifest: Manifest, now: datetime, member_name: str) -> Pin:

@@ -10,23 +10,15 @@ from typing import NamedTuple
 from tasks.base.config.cluster import Cluster
 from tasks.base.findings import Finding
 from tasks.base.messages import Command, Message
-from tasks.base.output.progress import emit
-from tasks.base.output.units import plural
 from tasks.base.overrides import Override
 from tasks.data.copies.containment import Purpose, contains
 from tasks.data.copies.data_copy import DataCopy, describe_copies
 from tasks.data.copies.hash_readers import HashReader
 from tasks.data.copies.inventory import Inventory
-from tasks.data.copies.reset_check import (
-    WitnessAnswers,
-    WitnessReader,
-    ask_for_witnesses,
-    look_for_reset,
-    record_continued_backups,
-)
+from tasks.data.copies.reset_check import ask_for_witnesses, look_for_reset
 from tasks.data.copies.stored_copies import list_stored_copies
 from tasks.data.copies.survey import CopySurvey, may_have_been_restored_from
-from tasks.data.copies.witnesses import BackupPair, list_gaps
+from tasks.data.copies.witnesses import WitnessReader, find_uncompared_ids
 from tasks.data.snapshots.catalog import Catalog
 from tasks.data.snapshots.format.marks import DIFFERENCE_PIN_PREFIX, Pin
 from tasks.errors import EtcdFlowsError
@@ -75,7 +67,7 @@ def compare_serving_cluster(survey: CopySurvey, *, deep: bool = False) -> Cluste
     survey.members = replace(members, are_hashes_required=deep)
     survey.compare_members_with_stores()
     # Where the advice would be to replace the cluster's data, a hash is required at any size.
-    findings = look_for_reset(survey, serving, members.read_cluster_hash, deep=deep)
+    findings = list(look_for_reset(survey, serving, members.read_cluster_hash, deep=deep))
     _compare_with_marked_snapshots(survey, serving)
     survey.look_for_restore_by_hand(serving.name, members.read_cluster_hash)
     survey.record_hashes(serving)
@@ -83,7 +75,7 @@ def compare_serving_cluster(survey: CopySurvey, *, deep: bool = False) -> Cluste
     inventory = survey.take_inventory()
     findings += _report_restore_by_hand(survey.cluster, inventory, inventory.get(serving.name))
     findings += list_outvoted_reminders(survey.cluster, inventory)
-    findings += _report_gaps(survey.cluster, list_gaps(inventory, survey.stored))
+    findings += _report_gaps(survey.cluster, [*find_uncompared_ids(inventory, survey.stored, datetime.now(UTC))])
     # A member that has the same leader, such as a learner, may only have answered later.
     heads = [
         head
@@ -127,9 +119,9 @@ def _report_restore_by_hand(cluster: Cluster, inventory: Inventory, serving: Dat
         yield Finding("warning", "backups", text, None, remedy)
 
 
-def _report_gaps(cluster: Cluster, gaps: Sequence[BackupPair]) -> Iterator[Finding]:
-    if len(gaps) > _MAX_SILENT_GAPS:
-        text = f"{plural(len(gaps), 'backup')} could not be compared with the next one, and retention keeps them"
+def _report_gaps(cluster: Cluster, uncompared_ids: Sequence[str]) -> Iterator[Finding]:
+    if len(uncompared_ids) > _MAX_SILENT_GAPS:
+        text = f"{len(uncompared_ids)} backups could not be compared with the next one, and retention keeps them"
         remedy = Message("if the cluster's data is right, confirm that: ", build_confirmation_command(cluster))
         yield Finding("warning", "backups", text, None, remedy)
 
@@ -164,14 +156,10 @@ def compare_backup_with_earlier_ones(
     backup = inventory.get(snapshot_id)
     survey.read_hashes_of_newest_manifests(snapshot_id, read_hash)
     survey.look_for_restore_by_hand(snapshot_id, read_hash)
-    answers = WitnessAnswers()
     if backup.cluster_revision is not None and backup.cluster_id:
         survey.record_lower_revision(backup, read_cluster_revision)
-        answers = ask_for_witnesses(survey, snapshot_id, has_witness, read_hash)
-    if answers.error:
-        emit("warning", Message(f"{snapshot_id} was not compared with earlier backups: ", answers.error.message))
+        ask_for_witnesses(survey, snapshot_id, has_witness, read_hash)
     survey.record_hashes(backup)
-    record_continued_backups(survey, answers)
 
     inventory = survey.take_inventory()
     backup = inventory.get(snapshot_id)

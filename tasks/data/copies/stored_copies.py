@@ -29,7 +29,6 @@ class StoredCopies:
     Args:
         entries: The best entry for each copy, by the copy's name.
         marks: The marks of all stores, by the snapshot's id.
-        leases: The ``witness_lease`` of each snapshot, also of damaged ones, by its id.
         recorded_revisions: The revisions from the marks; they count even if their snapshot has been damaged since.
     """
 
@@ -37,7 +36,6 @@ class StoredCopies:
     decisions: frozenset[Decision]
     entries: Mapping[str, CatalogEntry]
     marks: Mapping[str, Sequence[Mark]]
-    leases: Mapping[str, str | None]
     recorded_revisions: frozenset[ClusterRevision]
 
     def take_inventory(
@@ -91,8 +89,7 @@ def list_stored_copies(catalogs: Sequence[Catalog]) -> StoredCopies:
     for entry in all_entries:
         if entry.manifest.started >= decided_at:  # a confirmation ends a mark, whatever the clock of its writer said
             recorded_revisions.update(_list_recorded_revisions(entry.manifest, marks[entry.id]))
-    leases = {entry.id: entry.manifest.witness_lease for entry in all_entries}
-    return StoredCopies(copies, decisions, entries, marks, leases, frozenset(recorded_revisions))
+    return StoredCopies(copies, decisions, entries, marks, frozenset(recorded_revisions))
 
 
 def describe_entry(entry: CatalogEntry, marks: Sequence[Mark] = ()) -> DataCopy:
@@ -127,6 +124,7 @@ def describe_entry(entry: CatalogEntry, marks: Sequence[Mark] = ()) -> DataCopy:
         source=manifest.source,
         taken_at=manifest.started,
         raft_index=manifest.raft_index,
+        witness_lease=manifest.witness_lease or "",
         has_corrupt_alarm=manifest.alarm,
     )
 

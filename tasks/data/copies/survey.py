@@ -165,10 +165,7 @@ class CopySurvey:
         return compare_copies(self._with_read_hashes(current), self._with_read_hashes(snapshot))
 
     def look_for_restore_by_hand(self, name: str, read_hash: HashReader) -> None:
-        """Compare a copy with the heads of other etcd clusters, from which it may have been restored.
-
-        A snapshot that can't be fetched or decrypted stays a head, and so does one whose revision is compacted.
-        """
+        """Compare a copy with the heads of other etcd clusters, from which it may have been restored."""
         inventory = self.take_inventory()
         current = inventory.get(name)
         for head in inventory.heads:
@@ -176,7 +173,7 @@ class CopySurvey:
                 self.compare_with_possible_origin(current, read_hash, head)
 
     def compare_with_possible_origin(self, current: DataCopy, read_hash: HashReader, snapshot: DataCopy) -> Containment:
-        """Like :meth:`compare_with_snapshot`, if ``current`` may have been restored from it by hand. Never raises."""
+        """Like :meth:`compare_with_snapshot`, after a possible restore by hand; a failure proves nothing."""
         with suppress(EtcdFlowsError):
             result = self.compare_with_snapshot(current, read_hash, snapshot)
             if result in (Containment.UNKNOWN, Containment.PRESUMABLY_CONTAINS):

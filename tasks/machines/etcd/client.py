@@ -24,6 +24,7 @@ from tasks.machines.etcd.connection import (
     COUNT_TIMEOUT_SECONDS,
     HASH_TIMEOUT_SECONDS,
     REQUEST_TIMEOUT_SECONDS,
+    LeaseStatus,
     MemberConnection,
     MemberSnapshot,
 )
@@ -34,7 +35,6 @@ from tasks.machines.etcd.members import (
     AuthStatus,
     ClusterView,
     HashKV,
-    LeaseStatus,
     MemberListEntry,
     MemberStatus,
     parse_alarms,

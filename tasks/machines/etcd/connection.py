@@ -8,17 +8,9 @@
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Self
+from typing import NamedTuple, Self
 
-from tasks.machines.etcd.members import (
-    Alarm,
-    AuthStatus,
-    ClusterView,
-    HashKV,
-    LeaseStatus,
-    MemberListEntry,
-    MemberStatus,
-)
+from tasks.machines.etcd.members import Alarm, AuthStatus, ClusterView, HashKV, MemberListEntry, MemberStatus
 
 #: Seconds for a request that takes a member no time.
 REQUEST_TIMEOUT_SECONDS = 5.0
@@ -42,6 +34,14 @@ class MemberSnapshot:
     pieces: Iterator[bytes]
     expected_bytes: int
     read_start_status: Callable[[], MemberStatus]
+
+
+class LeaseStatus(NamedTuple):
+    """What the leader of a cluster reports about a lease."""
+
+    cluster_id: str  # hexadecimal
+    ttl: int  # as granted, in seconds; 0 if there is no such lease
+    has_keys: bool
 
 
 class MemberConnection(ABC):

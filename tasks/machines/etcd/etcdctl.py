@@ -22,6 +22,7 @@ from tasks.machines.etcd.connection import (
     COUNT_TIMEOUT_SECONDS,
     HASH_TIMEOUT_SECONDS,
     REQUEST_TIMEOUT_SECONDS,
+    LeaseStatus,
     MemberConnection,
     MemberSnapshot,
 )
@@ -31,7 +32,6 @@ from tasks.machines.etcd.members import (
     AuthStatus,
     ClusterView,
     HashKV,
-    LeaseStatus,
     MemberListEntry,
     MemberStatus,
     last_error_line,

@@ -254,16 +254,8 @@ def hashkv_timeout(db_bytes: int) -> float:
     return 120.0 + db_bytes / (4 << 20)
 
 
-#: The TTL by which the lease of a backup is recognized (:mod:`tasks.machines.etcd.witness`): about 50 years.
+#: The TTL by which the lease of a backup is recognized (:mod:`tasks.data.copies.witnesses`): about 50 years.
 WITNESS_TTL_SECONDS = 1_599_999_937
-
-
-class LeaseStatus(NamedTuple):
-    """What the leader of a cluster reports about a lease."""
-
-    cluster_id: str  # hexadecimal
-    ttl: int  # as granted, in seconds; 0 if there is no such lease
-    has_keys: bool
 
 
 @dataclass(frozen=True)

@@ -17,11 +17,7 @@ from tasks.machines.etcd.endpoints import (
 )
 from tasks.machines.etcd.errors import FutureRevision, HistoryCompacted, QuorumMissing
 from tasks.machines.etcd.health import MemberMetrics, scrape_host_metrics
-from tasks.machines.etcd.members import (
-    ClusterView,
-    HashKV,
-    MemberStatus,
-)
+from tasks.machines.etcd.members import WITNESS_TTL_SECONDS, ClusterView, HashKV, MemberStatus
 from tasks.machines.hosts.kinds import describe_log_location, get_host_kind
 from tasks.machines.ssh.errors import is_transient_host_error
 
@@ -79,6 +75,23 @@ def get_cluster_revision(member: MemberAddress) -> int:
     """Read the cluster's newest revision through a member, with a linearizable read; changes nothing."""
     with _connect_with_outage_tracking(member) as connection:
         return connection.newest_revision()
+
+
+@task("find-lease", "lease {member.name}", is_transient_host_error)
+def has_witness(member: MemberAddress, cluster_id: str, lease_id: str) -> bool:
+    """Return whether the etcd cluster with this id has the lease of a backup; changes nothing.
+
+    Raises:
+        EtcdFlowsError: The member has no quorum, does not respond, or belongs to another cluster by now.
+    """
+    with _connect_with_outage_tracking(member) as connection:
+        lease = connection.read_lease(lease_id)
+        if lease.ttl != WITNESS_TTL_SECONDS:
+            connection.newest_revision()  # the leader answers for leases, even one that the others have just replaced
+            lease = connection.read_lease(lease_id)
+    if lease.cluster_id != cluster_id:
+        raise HostError(f"it belongs to the etcd cluster {lease.cluster_id} by now", host=member.name)
+    return lease.ttl == WITNESS_TTL_SECONDS
 
 
 @task("find-revision", "history {member.name}", is_transient_host_error)

@@ -41,15 +41,11 @@ def take_base_snapshot(cluster: Cluster, reason: str) -> Manifest:
         EtcdFlowsError: Another backup is running, no member responds, or no store has taken the snapshot.
     """
     with lock_against_backups(cluster) as lock:
+        timeline = read_majority_timeline(cluster, lock.hosts if lock else cluster.hosts)
         backup = take_snapshot(
-            cluster,
-            read_majority_timeline(cluster, lock.hosts if lock else cluster.hosts),
-            "scheduled",
-            f"for continuous-backup: {reason}",
-            lock,
-            for_changes=True,
-            compare=warn_if_backup_lacks_data,  # it takes the place of a scheduled backup
+            cluster, timeline, "scheduled", f"for continuous-backup: {reason}", lock, for_changes=True
         )
+        warn_if_backup_lacks_data(cluster, backup)  # it takes the place of a scheduled backup
     for name, error in backup.failed.items():
         emit("warning", Message(f"{name} lacks snapshot {backup.manifest.id}: ", error.message))
     return backup.manifest

@@ -18,16 +18,17 @@ from tasks.data.copies.lost_keys import LostKeys, find_newly_lost_keys
 from tasks.data.copies.missing_data import compare_backup_with_earlier_ones, list_outvoted_reminders
 from tasks.data.copies.survey import CopySurvey
 from tasks.data.snapshots.capture.member import read_source_hash
+from tasks.data.snapshots.capture.upload import CompletedBackup
 from tasks.data.snapshots.capture.witness_records import read_witness_records
 from tasks.data.snapshots.catalog import Catalog, read_repository
 from tasks.data.snapshots.format.manifest import Manifest
 from tasks.data.snapshots.format.marks import Pin
 from tasks.data.snapshots.format.signing import load_trusted_public_keys
 from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.errors import EtcdFlowsError
 from tasks.machines.etcd.connect import MemberAddress
-from tasks.machines.etcd.tasks import get_cluster_revision
-from tasks.machines.etcd.witness import has_witness
+from tasks.machines.etcd.tasks import get_cluster_revision, has_witness
 from tasks.operations.backup.witness_removal import revoke_earlier_witnesses
 
 
@@ -54,13 +55,9 @@ class BackupComparison:
 def compare_new_backup(
     cluster: Cluster, stores: Mapping[str, SnapshotStore], manifest: Manifest, source: MemberAddress
 ) -> BackupComparison:
-    """Compare a backup with the others in the stores, record the result there, and publish events about it.
+    """Compare a backup with the others in its stores, record the result there, and publish events about it.
 
     A store that can't be read is left out: retention, which follows, reports that.
-
-    Args:
-        stores: The stores that have the new backup, by name.
-        source: The member that was backed up.
     """
     witness_records = read_witness_records(cluster)
     repository = read_repository(cluster, stores, load_trusted_public_keys(cluster))
@@ -70,7 +67,7 @@ def compare_new_backup(
     read_hash, read_revision = partial(read_source_hash, source), partial(get_cluster_revision, source)
     ask = partial(has_witness, source, manifest.etcd_cluster_id)
     missing_data, given_up = compare_backup_with_earlier_ones(survey, manifest.id, read_hash, read_revision, ask)
-    if manifest.witness_lease and not survey.recording_errors:
+    if manifest.had_quorum and not survey.recording_errors:
         revoke_earlier_witnesses(survey, manifest.id, source, stores, witness_records)
     if missing_data:
         next_step = Command("check-cluster", cluster=cluster)
@@ -90,14 +87,14 @@ def compare_new_backup(
     return BackupComparison(missing_data, given_up, lost_keys, reminders, survey.recording_errors, catalogs)
 
 
-def warn_if_backup_lacks_data(
-    cluster: Cluster, stores: Mapping[str, SnapshotStore], manifest: Manifest, source: MemberAddress
-) -> None:
+def warn_if_backup_lacks_data(cluster: Cluster, backup: CompletedBackup) -> None:
     """Like :func:`compare_new_backup`, for a flow that continues whatever the result is."""
     try:
-        comparison = compare_new_backup(cluster, stores, manifest, source)
+        with open_cluster_stores(cluster) as all_stores:
+            stores = {name: all_stores[name] for name in backup.manifests}
+            comparison = compare_new_backup(cluster, stores, backup.manifest, backup.address)
     except EtcdFlowsError as error:
-        emit("warning", Message(f"{manifest.id} could not be compared with earlier snapshots: ", error.message))
+        emit("warning", Message(f"{backup.manifest.id} was not compared with earlier snapshots: ", error.message))
         return
     if comparison.missing_data:
         emit("warning", comparison.missing_data)

@@ -340,9 +340,8 @@ def plan_comparison(backup: Backup) -> ClusterPhase:
     """Find out whether the snapshot lacks writes or many keys that earlier ones have, before any is removed."""
 
     def compare(_context: RunContext) -> None:
-        snapshot = backup.snapshot
-        source = backup.sources.addresses[snapshot.source.name]
-        backup.comparison = compare_new_backup(backup.cluster, backup.stores_with_snapshot, snapshot.manifest, source)
+        manifest, source = backup.snapshot.manifest, backup.snapshot.address
+        backup.comparison = compare_new_backup(backup.cluster, backup.stores_with_snapshot, manifest, source)
 
     summary = "compare revisions, hashes, leases and key counts; if many keys are gone, pin the backup that has them"
     if backup.is_confirmed:

@@ -171,6 +171,16 @@ def test_a_full_cluster_is_backed_up_without_a_lease_and_that_backup_stays(site:
     assert (site.list_ids(), site.judge_data()[0], len(site.list_leases())) == ({full, newest}, "kept", 1)
 
 
+def test_a_reset_is_noticed_although_the_newest_backup_was_lost(site: Site) -> None:
+    precious = site.back_up("--reason", "so that it is kept")
+    site.write_and_compact("later", 3)
+    (site.directory / f"backups/k/manifests/{site.back_up()}.json").unlink()
+    shutil.rmtree(site.directory / "state/clusters/k")  # as on another worker, which has never seen that backup
+    site.reset()
+    state, evidence = site.judge_data()
+    assert (state, precious in evidence) == ("broken", True)
+
+
 def test_a_store_that_was_away_raises_no_alarm_and_keeps_only_one_more_lease(site: Site) -> None:
     local, other = ({"name": name, "directory": str(site.directory / name)} for name in ("backups", "other"))
     (site.directory / "other").mkdir()

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 from deployments.cli.commands import demo
 from tasks.base.local.state_dir import cluster_state_dir
-from tasks.data.copies.marks import make_compared_mark
+from tasks.data.copies.marks import make_continuation_mark
 from tasks.data.snapshots.bundle.recovery_bundle import recovery_bundle_key
 from tasks.data.snapshots.catalog import read_catalog
 from tasks.data.snapshots.catalog.record_cache import RecordCache
@@ -70,7 +70,7 @@ def extend_history(members: LoopbackCluster, server: S3Server, bucket: str, tota
         oldest, key = entries[-1].manifest, load_or_create_signing_key(cluster)
         data, bundle = b"".join(store.read(oldest.object)), store.get(recovery_bundle_key(oldest.id))
         now, objects, later_id = datetime.now(UTC), dict[str, bytes](), oldest.id
-        verified, compared = make_verification_mark(oldest, "opened", now), make_compared_mark(oldest, now, later_id)
+        verified, compared = make_verification_mark(oldest, "opened", now), make_continuation_mark(oldest, now, oldest)
         for age in range(1, total - len(entries) + 1):
             snapshot_id = f"{oldest.started_at - age * INTERVAL:%Y%m%dT%H%M%SZ}-{age:08x}"
             shift = age * INTERVAL.total_seconds()
@@ -80,6 +80,7 @@ def extend_history(members: LoopbackCluster, server: S3Server, bucket: str, tota
                 object=snapshot_data_key(snapshot_id, oldest.compression, oldest.encryption),
                 started=oldest.started - shift,
                 finished=oldest.finished - shift,
+                witness_lease=f"{age:x}",
             )
             marks = (
                 replace(verified, snapshot=snapshot_id),

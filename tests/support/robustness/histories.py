@@ -49,7 +49,6 @@ class FaultKind:
         weight: How likely it is, compared with other events.
         is_traceless: Whether it can undo writes without leaving any evidence of them.
         is_power_cut: Whether it destroys only what was not synced.
-        is_reset: Whether members go on with older data of the same cluster.
     """
 
     apply: Callable[[Site, list[LabHost]], None]
@@ -57,7 +56,6 @@ class FaultKind:
     weight: int
     is_traceless: bool = False
     is_power_cut: bool = False
-    is_reset: bool = False
 
 
 @dataclass(frozen=True)
@@ -94,7 +92,7 @@ EVENT_KINDS: dict[str, FaultKind | FlowKind] = {
     "read-only": FaultKind(faults.make_read_only, _ANY_HOSTS, 2),
     "fill-disk": FaultKind(faults.fill_disk, _ANY_HOSTS, 2),
     "images": FaultKind(faults.take_images, (0,), 1),
-    "reset": FaultKind(faults.reset_to_images, _ANY_HOSTS, 5, is_traceless=True, is_reset=True),
+    "reset": FaultKind(faults.reset_to_images, _ANY_HOSTS, 5, is_traceless=True),
     "unmount-store": FaultKind(faults.unmount_store, (0,), 2),
     "damage-snapshot": FaultKind(faults.damage_snapshot, (0,), 3),
     "expire": FaultKind(faults.expire_certificates, _ANY_HOSTS, 2),

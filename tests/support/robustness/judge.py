@@ -31,13 +31,11 @@ class OutsideChange:
         hosts: The names of the hosts that it hits.
         is_traceless: Whether it can undo writes without leaving any evidence of them.
         is_power_cut: Whether it destroys only what was not synced, which must not be the last copy of a write.
-        is_reset: Whether members go on with older data of the same cluster.
     """
 
     hosts: tuple[str, ...] = ()
     is_traceless: bool = False
     is_power_cut: bool = False
-    is_reset: bool = False
 
 
 @dataclass(frozen=True)
@@ -65,8 +63,6 @@ class Judge:
         self._holders: dict[Write, set[str]] = defaultdict(set)
         self._destroyed: set[Write] = set()  # faults have left no copy from which they can be restored
         self._traceless: set[Write] = set()  # destroyed so that the product can't know of them
-        self._before_reset: set[Write] = set()  # acknowledged before a reset, and not yet reported as missing
-        self._hidden: set[Write] = set()  # undone by a reset that a compaction has hidden, and that no key shows
         self._announced: set[Write] = set()  # a statement has covered their loss
         self._to_store: set[Write] = set()  # given up, and not yet seen in a snapshot
         self._is_split = False  # whether there was a traceless fault
@@ -96,8 +92,6 @@ class Judge:
                 raise Violation(Rule.LAST_COPY_KEPT, f"{describe_writes(unsynced)} were not synced")
         self._last_fault = fault
         self._is_split |= fault.is_traceless
-        if fault.is_reset:
-            self._before_reset = set(after.acknowledged)
         for write in after.acknowledged.keys() - before.acknowledged.keys():
             self._holders[write].update(fault.hosts)
         self._observe(after)
@@ -188,7 +182,7 @@ class Judge:
     @property
     def _excused(self) -> set[Write]:
         """The writes that the cluster may lack without a further statement."""
-        return self._announced | self._traceless | self._hidden
+        return self._announced | self._traceless
 
     def _observe(self, observation: SiteObservation) -> None:
         """Blame the last fault or command for the writes that have no copy any more."""
@@ -206,9 +200,6 @@ class Judge:
         if vanished := absent_writes - self._destroyed - collect_logged_writes(copies):
             evidence = f"{describe_writes(vanished)} are gone after `{' '.join(self._last_command)}`"
             raise Violation(Rule.LAST_COPY_KEPT, evidence)
-        # A reset has not undone what the members have got back from the others, or have accepted since they booted.
-        self._before_reset -= _collect_writes_of_most(observation, len(self._host_names))
-        self._hidden |= self._before_reset & _find_hidden_writes(observation)
         self._note_committed_plan(observation)
         self._traceless &= self._destroyed
         if self._last_fault:
@@ -287,8 +278,6 @@ class Judge:
         if command[0] == "check-cluster":
             statements.check_missing_data(report, truth)
             self._offered_sources = statements.list_offered_sources(report)
-            offered_copies = [copy for name, copy in truth.copies.items() if name in self._offered_sources]
-            self._before_reset -= collect_writes(offered_copies)
             statements.check_outvoted_data(report, self._outvoted_ids, truth)
             reminded_ids = statements.list_reminded_snapshots(report, truth)
             self._reminded = collect_writes(truth.start.copies[snapshot_id] for snapshot_id in reminded_ids)
@@ -404,26 +393,6 @@ class Judge:
         self._announced = (self._announced | lost_writes | destroyed_meanwhile) - restored_writes
         if "no-safety-snapshot" not in command:
             self._to_store |= readable_writes - collect_writes(self._run[-1].snapshots)
-
-
-def _find_hidden_writes(observation: SiteObservation) -> set[Write]:
-    """The writes of snapshots that no member has, if a member has passed their revision and compacted since.
-
-    After a reset of all members, neither revisions nor hashes show them then. But a key does that was written after the
-    reset, at a revision that the snapshot has, too (design.md#robustness).
-    """
-    member_copies = observation.member_copies.values()
-    passed_snapshots = [
-        snapshot
-        for snapshot in observation.snapshots
-        if any(copy.revision >= snapshot.revision and copy.compacted != snapshot.compacted for copy in member_copies)
-        and not any(_has_contradicting_key(copy, snapshot) for copy in member_copies)
-    ]
-    return collect_writes(passed_snapshots) - collect_logged_writes(member_copies)
-
-
-def _has_contradicting_key(copy: Copy, snapshot: Copy) -> bool:
-    return any(snapshot.revision >= revision != snapshot.applied.get(write) for write, revision in copy.applied.items())
 
 
 def _collect_writes_of_most(observation: SiteObservation, member_count: int) -> set[Write]:

@@ -154,7 +154,7 @@ class Operator:
     def check(self) -> ReportedAdvice:
         """Run check-cluster, and then with ``--deep`` if it reports no problem, but has not compared all data.
 
-        That is the remedy for data that was not compared. It also stands for the daily run, which compares the keys
+        That is the remedy for data that was not compared. It also stands for the daily run, which compares hashes
         with the newest backup, and finds differences of large databases in the revisions since the last compaction.
         """
         command = ("check-cluster", str(self._site.product.file))
@@ -267,8 +267,7 @@ class Operator:
             if not host.running or host.name in self._site.unplugged:
                 self._site.note(f"by hand: a new machine for {host.name}")
                 # As after the fault `empty`: the members of another tool form the same cluster again, without data.
-                is_reset = self._site.is_existing
-                change = OutsideChange((host.name,), is_traceless=is_reset, is_reset=is_reset)
+                change = OutsideChange((host.name,), is_traceless=self._site.is_existing)
                 self._recorder.apply_fault(change, partial(self._site.replace_machine, host))
 
     def _run_with_choices(self, command: Words) -> bool:

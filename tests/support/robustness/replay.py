@@ -81,9 +81,9 @@ def _apply_fault(site: Site, recorder: Recorder, event: Event) -> None:
     kind, hosts = EVENT_KINDS[event.name], [site.hosts[number - 1] for number in event.hosts]
     assert isinstance(kind, FaultKind)
     # Another tool starts an emptied member as it did the first time, so emptied members form the same cluster again.
-    is_reset = kind.is_reset or (site.is_existing and event.name == "empty")
+    is_traceless = kind.is_traceless or (site.is_existing and event.name == "empty")
     host_names = tuple(host.name for host in hosts)
-    fault = OutsideChange(host_names, kind.is_traceless or is_reset, kind.is_power_cut, is_reset)
+    fault = OutsideChange(host_names, is_traceless, kind.is_power_cut)
     recorder.apply_fault(fault, partial(kind.apply, site, hosts))
 
 

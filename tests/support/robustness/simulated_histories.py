@@ -211,7 +211,7 @@ def decline_damaged_backup(site: Simulation, *, offered: str = "newest") -> None
     for snapshot_id in ("older", "newest"):
         site.write(5)
         site.store(snapshot_id, FIRST)
-    with site.fault(is_traceless=True, is_reset=True):
+    with site.fault(is_traceless=True):
         site.switch("backup", "/1")
         site.delete("newest")
     with site.run("check-cluster F") as report:
@@ -369,24 +369,19 @@ def check_split_cluster(site: Simulation, *, options: str = "", text: str = "the
 
 
 def check_after_reset_of_all(
-    site: Simulation, *, later_writes: int = 15, compacted: int = 22, deleted_writes: int = 10
+    site: Simulation, *, is_noticed: bool = True, later_writes: int = 15, compacted: int = 22
 ) -> None:
-    """The documented limit: the cluster has passed the revision of the newest backup, and has been compacted.
-
-    Args:
-        deleted_writes: Number of the first revisions after the reset, whose keys were deleted again.
-    """
+    """The cluster may have passed the revision of the newest backup, and have been compacted."""
     site.write(10)
     site.store("new", FIRST)
-    with site.fault(is_traceless=True, is_reset=True):
+    with site.fault(is_traceless=True):
         site.switch("backup", "/1")
     site.write(later_writes)
     for name in (FIRST, SECOND, THIRD):
-        copy = site.copies[name]
-        applied = {write: revision + deleted_writes * (revision > 10) for write, revision in copy.applied.items()}
-        site.change(name, compacted=compacted, applied=applied, revision=copy.revision + deleted_writes)
+        site.change(name, compacted=compacted)
     with site.run("check-cluster F") as report:
-        report.update(describe_healthy_cluster("the same up to revision 15"))
+        healthy_report = describe_healthy_cluster("the same up to revision 15")
+        report.update(describe_missing_data(["new"]) if is_noticed else healthy_report)
 
 
 def restore_leases(site: Simulation, *, restored_keys: Sequence[str] = (LONG_LEASE,)) -> None:

@@ -382,16 +382,6 @@ def test_the_witnesses_raise_no_false_alarm_and_one_is_left(events: list[Event])
         assert len(history.data.leases) == 1
 
 
-def test_a_witness_that_is_back_ends_the_difference() -> None:
-    history = TimelineHistory(has_hashes=False, has_leases=True)
-    history.write(3)
-    history.back_up()
-    complete_data, history.data = history.data, history.data._replace(leases=frozenset())
-    assert history.check()
-    history.data = complete_data
-    assert history.check() is None
-
-
 def test_an_equal_hash_ends_a_recorded_difference() -> None:
     history = TimelineHistory()
     history.write(3)

@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 
 from tasks.base.config.snapshots import RetentionSettings
-from tasks.data.copies.marks import make_compared_mark
+from tasks.data.copies.marks import make_continuation_mark
 from tasks.data.copies.stored_copies import list_stored_copies
-from tasks.data.copies.witnesses import list_witnesses
+from tasks.data.copies.witnesses import list_continuation_marks, list_witnesses
 from tasks.data.snapshots.capture.witness_records import WitnessRecord
-from tasks.data.snapshots.format.manifest import Manifest
-from tasks.data.snapshots.format.marks import write_mark
+from tasks.data.snapshots.format.manifest import Manifest, manifest_key
+from tasks.data.snapshots.format.marks import Equal, write_mark
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.machines.etcd.members import HashKV
 from tasks.machines.timelines.record import TimelineSource, new_timeline
@@ -81,14 +81,24 @@ def test_a_witness_of_another_timeline_does_not_count_even_with_one_cluster_id(s
     assert list_lease_ids(store, newest) == "3 2"
 
 
-@pytest.mark.parametrize(("second", "expected"), [({}, [2, 3]), ({"failure": "damaged"}, [1, 2, 3])])
-def test_the_later_witness_stands_for_a_continued_backup_also_if_its_own_is_damaged(
-    store: DirectoryStore, second: dict[str, Any], expected: list[int]
+@pytest.mark.parametrize("fate", ["intact", "damaged", "lost"])
+def test_the_later_witness_stands_for_a_continued_backup_also_if_its_own_backup_is_gone(
+    store: DirectoryStore, fate: str
 ) -> None:
-    manifests = add_backups(store, {}, second, {})
-    write_mark(store, make_compared_mark(manifests[0], NOW, manifests[1].id), KEY)
-    assert list_lease_ids(store, manifests[-1]) == "3 2"
-    assert list_kept(store, manifests) == expected
+    first, second, newest = add_backups(store, {}, {"failure": "damaged"} if fate == "damaged" else {}, {})
+    write_mark(store, make_continuation_mark(first, NOW, second), KEY)
+    if fate == "lost":
+        store.delete(manifest_key(second.id))
+    assert list_lease_ids(store, newest) == "3 2"
+
+
+def test_a_backup_that_is_dated_in_the_future_is_continued_like_any_other(store: DirectoryStore) -> None:
+    future = add_stored_snapshot(store, NOW + timedelta(days=365), revision_min=50, revision_max=50, witness_lease="f")
+    first, newest = add_backups(store, {}, {})
+    stored = list_stored_copies([read_store_catalog(store)])
+    marks = list_continuation_marks(stored.take_inventory(NOW), stored, stored.entries, NOW)
+    continued = {mark.snapshot: mark.compared_with for mark in marks if isinstance(mark, Equal)}
+    assert continued == {future.id: newest.id, first.id: newest.id}
 
 
 NO_LEASE, EARLIER_RELEASE = {"witness_lease": ""}, {"witness_lease": None}
@@ -123,11 +133,12 @@ def test_retention_keeps_the_last_backup_before_a_gap_until_it_is_asked_and_othe
         pytest.param("s3 disk", False, {"disk": "a"}, True, id="one of its stores is down"),
         pytest.param("disk", False, {"disk": "a"}, False, id="a store is down that never got it"),
         pytest.param("s3 disk", False, {"s3": "", "disk": "a"}, False, id="removed from a bucket"),
+        pytest.param("s3", False, {"s3": "", "disk": ""}, True, id="it may be undeleted"),
         pytest.param("s3 disk", False, {"s3": "a", "disk": ""}, True, id="on another disk"),
         pytest.param("", False, {"s3": "", "disk": ""}, False, id="its run was killed"),
         pytest.param("", False, {"disk": ""}, True, id="its run was killed, and a store is down"),
         pytest.param("", True, {"s3": "a", "disk": ""}, True, id="its run still uploads"),
-        pytest.param("gone", False, {"s3": "", "disk": ""}, False, id="its store is no longer listed"),
+        pytest.param("gone", False, {"s3": "", "disk": ""}, True, id="its store is no longer listed"),
     ],
 )
 def test_a_witness_stays_while_a_store_may_lack_the_mark(

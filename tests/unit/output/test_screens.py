@@ -112,7 +112,9 @@ def make_backup_run() -> FinishedRun:
     backup = Backup(CLUSTER, stores, sources, "scheduled")
     manifest = replace(make_manifest(BACKUP_TIME, b"data"), id=SNAPSHOT_ID, db_bytes=90 << 20, object_bytes=9 << 20)
     transferred = TransferStats(0, "", 0, "", {}, {}, held_seconds=0.8, seconds=1.0)
-    backup.snapshot = CompletedBackup(dict.fromkeys(stores, manifest), {}, transferred, sources.choices[0])
+    backup.snapshot = CompletedBackup(
+        dict.fromkeys(stores, manifest), {}, transferred, sources.choices[0], sources.best_address
+    )
     plan = plan_backup(backup)
     report = BackupReport.from_backup(plan, backup, PublishedBackup(5.0, ""))
     return FinishedRun(("check the members",), plan, report, shows_plan=False)

@@ -22,7 +22,7 @@ from tasks.data.snapshots.database.contents import (
 from tasks.data.snapshots.database.excerpt import compute_patch
 from tasks.data.snapshots.segments.rebuild import FALLBACK_LEASE_TTL_SECONDS, write_compacted_copy
 from tasks.errors import Refused
-from tasks.machines.etcd.members import AuthStatus
+from tasks.machines.etcd.members import WITNESS_TTL_SECONDS, AuthStatus
 from tasks.operations.restore.auth import PreviousAuth
 from tasks.operations.restore.checks import restore_source_errors
 from tasks.operations.restore.contents import (
@@ -94,6 +94,15 @@ def test_the_plan_names_the_leases_that_are_restored_and_those_that_are_not(
     assert "40 keys below /registry/events/ (TTL 1 h" in notes
     assert "1 key without a path (TTL 1 d 1 h)" in notes, "a name without a path may be a secret"
     assert "delete the keys `sync` and `failover` below /db/main/; then start Patroni" in notes
+
+
+@pytest.mark.parametrize("choice", REVOKED_TTL_BY_LEASE_OPTION)
+def test_the_lease_of_a_backup_is_dropped_without_a_word(choice: str) -> None:
+    contents = replace(FULL, leases=(DatabaseLease("77", WITNESS_TTL_SECONDS),))
+    data = make_restored_data(make_cluster(), contents=contents, revoked_ttl=REVOKED_TTL_BY_LEASE_OPTION[choice])
+    assert plan_database_changes(contents, data.revoked_ttl, ()).revoke == contents.leases
+    loss = compute_planned_loss(replace(make_restore(make_state("runs", "runs", "runs")), data=data))
+    assert "lease" not in str([*list_loss_statements(loss), *snapshot_contents_notes(make_cluster(), data)])
 
 
 def test_the_ttl_of_a_lease_that_ended_later_is_unknown() -> None:

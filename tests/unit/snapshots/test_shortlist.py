@@ -10,7 +10,7 @@ import pytest
 
 from tasks.data.copies.data_copy import DataCopy
 from tasks.data.copies.latest import find_latest_stored_state, list_unusable_newer_data
-from tasks.data.copies.marks import make_compared_mark
+from tasks.data.copies.marks import make_continuation_mark
 from tasks.data.copies.stored_copies import list_stored_copies
 from tasks.data.snapshots.catalog import Catalog, read_catalog
 from tasks.data.snapshots.format.manifest import Manifest, manifest_key
@@ -41,7 +41,7 @@ def add_history(
         manifests.append(add_stored_snapshot(store, NOW - timedelta(hours=COUNT - position), **fields))
     for position, (earlier, later) in enumerate(pairwise(manifests)):
         if position != unmarked:
-            write_mark(store, make_compared_mark(earlier, later.started_at, later.id), KEY)
+            write_mark(store, make_continuation_mark(earlier, later.started_at, later), KEY)
     return manifests
 
 

@@ -1,6 +1,5 @@
 """Taking a snapshot as one task of another flow, for example before a restore replaces the data."""
 
-from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
@@ -21,11 +20,10 @@ from tasks.data.snapshots.capture.upload import (
     store_snapshot,
 )
 from tasks.data.snapshots.database.contents import DatabaseDigest
-from tasks.data.snapshots.format.manifest import Manifest, SnapshotKind, new_snapshot_id
-from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.format.manifest import SnapshotKind, new_snapshot_id
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.errors import HostError, SnapshotError
-from tasks.machines.etcd.connect import MemberAddress, find_reachable_members
+from tasks.machines.etcd.connect import find_reachable_members
 from tasks.machines.hosts.lock import ClusterLock
 from tasks.machines.timelines.record import Timeline
 
@@ -40,7 +38,6 @@ def take_snapshot(
     *,
     for_changes: bool = False,
     superseded_by: int = 0,
-    compare: Callable[[Cluster, Mapping[str, SnapshotStore], Manifest, MemberAddress], None] | None = None,
 ) -> CompletedBackup:
     """Store the members' current data in all stores, as one task of a flow that holds the cluster's lock.
 
@@ -49,7 +46,6 @@ def take_snapshot(
             would use an older snapshot. None to keep the lock.
         for_changes: Whether continuous-backup takes it, as the start of the changes that it stores.
         superseded_by: Number of the timeline that is about to replace this data; 0 if there is none.
-        compare: Gets the stores that have the snapshot, its manifest, and its member, to compare it with earlier ones.
 
     Raises:
         InputError: The cluster file has no store, or a key can't be used.
@@ -66,12 +62,7 @@ def take_snapshot(
     with open_cluster_stores(cluster) as stores:
         sources = find_reachable_members(cluster)
         with report_phase(f"take a snapshot and write it to {', '.join(stores)}"):
-            open_capture = partial(open_snapshot_capture, cluster)
-            backup = capture_to_stores(request, stores, sources, open_capture, release_lock)
-        if compare:
-            stores_with_snapshot = {name: stores[name] for name in backup.manifests}
-            compare(cluster, stores_with_snapshot, backup.manifest, sources.addresses[backup.source.name])
-        return backup
+            return capture_to_stores(request, stores, sources, partial(open_snapshot_capture, cluster), release_lock)
 
 
 @dataclass(frozen=True)

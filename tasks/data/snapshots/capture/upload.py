@@ -31,7 +31,7 @@ from tasks.data.snapshots.capture.withheld_uploads import (
     check_store_gets_data,
     load_upload_keys,
 )
-from tasks.data.snapshots.capture.witness_records import WitnessRecorder
+from tasks.data.snapshots.capture.witness_records import MAX_WITNESSES, WitnessRecorder, read_witness_records
 from tasks.data.snapshots.format.age_keys import EncryptionKeys
 from tasks.data.snapshots.format.codec import SnapshotCodec, choose_compression
 from tasks.data.snapshots.format.manifest import (
@@ -113,6 +113,7 @@ class CompletedBackup(StoredSnapshot):
     """
 
     source: RankedMember
+    address: MemberAddress  # how that member was reached
     lost_snapshot_warnings: tuple[str, ...] = ()
     kubernetes_keys_problem: Wording = ""
 
@@ -188,13 +189,14 @@ def take_and_store_snapshot(
     """
     for member in sources.choices:
         started_at = datetime.now(UTC)
-        snapshot_id = new_snapshot_id(started_at)
+        snapshot_id, address = new_snapshot_id(started_at), sources.addresses[member.name]
         try:
-            with open_capture(sources.addresses[member.name]) as capture, WitnessRecorder(request.cluster) as recorder:
-                capture.on_witness = None if request.kind == "safety" else recorder.record_lease
+            with open_capture(address) as capture, WitnessRecorder() as recorder:
+                if request.kind != "safety" and len(read_witness_records(request.cluster)) < MAX_WITNESSES:
+                    capture.on_witness = partial(recorder.record_lease, request.cluster)
                 stored = store_snapshot(request, target, capture, snapshot_id, started_at)
                 recorder.record_stores(stored.transferred.stored)
-            return CompletedBackup(stored.manifests, stored.failed, stored.transferred, member)
+            return CompletedBackup(stored.manifests, stored.failed, stored.transferred, member, address)
         except StoreError:
             raise
         except EtcdFlowsError as error:

@@ -35,6 +35,7 @@ IMPORTED_KINDS: tuple[SnapshotKind, ...] = ("imported", "salvaged")
 ManifestCount = Annotated[int, Field(ge=0)]
 ManifestSeconds = Annotated[float, Field(ge=0, lt=253402300800)]  # as a date: up to the year 9999
 Sha256Hex = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
+LeaseId = Annotated[str, Field(pattern=r"^[0-7]?[0-9a-f]{0,15}$")]  # 63 bits in hex, or empty
 
 
 @dataclass(frozen=True)
@@ -161,7 +162,7 @@ class Manifest:
     has_kubernetes_keys: bool = False
     kubernetes_versions: tuple[str, ...] = ()
     auth: AuthStatus | None = None
-    witness_lease: Annotated[str, Field(pattern=r"^([0-7][0-9a-f]{15}|[0-9a-f]{0,15})$")] | None = None
+    witness_lease: LeaseId | None = None
 
     @property
     def started_at(self) -> datetime:

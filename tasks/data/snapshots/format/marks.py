@@ -18,7 +18,7 @@ from pydantic import Field
 
 from tasks.base.local.user import describe_local_user
 from tasks.base.untrusted_input import to_printable_text
-from tasks.data.snapshots.format.manifest import Manifest, new_snapshot_id
+from tasks.data.snapshots.format.manifest import LeaseId, Manifest, new_snapshot_id
 from tasks.data.snapshots.format.signing import SigningKey, sign_json
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.errors import ManifestError
@@ -178,6 +178,7 @@ class Equal(Mark):
     revision: int = 0  # up to this one; changes may be stored after the snapshot
     ends: tuple[str, ...] = ()  # ids of the splits that this refutes, up to that revision
     compared_with: str = ""  # id of that later backup
+    witness_lease: LeaseId = ""  # its witness, if it has one
 
 
 class Continued(Equal):
@@ -215,6 +216,7 @@ def mark_to_json(mark: Mark) -> dict[str, Any]:
         "since": 0.0,
         "compared_with": "",
         "is_lease_missing": False,
+        "witness_lease": "",
     } | _FORMAT_BY_KIND[mark.kind].to_data(mark)
 
 

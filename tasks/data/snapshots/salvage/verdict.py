@@ -12,6 +12,7 @@ from typing import Literal, NamedTuple, get_args
 
 from tasks.base.output.units import plural
 from tasks.data.snapshots.database.contents import CHECKSUM_TRAILER_BYTES, SalvageVerdict, encode_salvage_mark
+from tasks.data.snapshots.database.messages import Lease, parse_message
 from tasks.data.snapshots.replay.member_log import MemberLog
 from tasks.data.snapshots.replay.selection import Replay
 from tasks.data.snapshots.salvage.history import History, RevisionGap
@@ -21,6 +22,7 @@ from tasks.data.snapshots.salvage.pages import DamagedFile
 from tasks.data.snapshots.salvage.reading import Reading
 from tasks.data.snapshots.salvage.roots import describe_file_damage
 from tasks.data.snapshots.salvage.wal import LogComparison, compare_with_log
+from tasks.machines.etcd.members import WITNESS_TTL_SECONDS
 
 #: What can be wrong without being listed.
 #:
@@ -181,7 +183,7 @@ def judge_result(evidence: SalvageEvidence, report_doubt: Callable[[bytes, Doubt
         certain_keys=counts.certain,
         doubtful_keys=counts.doubtful,
         unverified_values=unverified_values,
-        leases=len(buckets[b"lease"]),
+        leases=sum(parse_message(Lease, lease).ttl != WITNESS_TTL_SECONDS for lease in buckets[b"lease"].values()),
         users=len(buckets[b"authUsers"]),
         roles=len(buckets[b"authRoles"]),
         auth_enabled=is_auth_enabled and not is_locked_out,
