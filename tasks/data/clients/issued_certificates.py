@@ -9,7 +9,7 @@ and whoever can forge a record can also delete one. So they decide only what is 
 import hashlib
 import time
 from collections.abc import Collection, Iterable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -25,6 +25,7 @@ from tasks.base.messages import Command, Message
 from tasks.base.output.progress import emit
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores, run_on_stores
+from tasks.data.snapshots.stores.confirmation import read_confirmed
 from tasks.errors import EtcdFlowsError, StoreError
 from tasks.machines.pki.certificates import certificate_common_name, certificate_fingerprint
 
@@ -157,7 +158,15 @@ def _add_missing_records(records: Iterable[CertificateRecord], store: SnapshotSt
 def _read_last_records(store: SnapshotStore) -> dict[str, bytes]:
     """The content of each name's last record, by its place for a message."""
     last_keys = {entry.key.rpartition("/")[0]: entry.key for entry in store.list(f"{_FOLDER}/")}
-    return {f"{key} in store {store.name}": store.get(key) for key in last_keys.values()}
+    return {
+        f"{key} in store {store.name}": read_confirmed(store, key, is_intact=_is_record) for key in last_keys.values()
+    }
+
+
+def _is_record(content: bytes) -> bool:
+    with suppress(ValidationError):
+        return bool(CertificateRecord.model_validate_json(content))
+    return False
 
 
 def _parse_record(content: bytes, where: str) -> CertificateRecord:

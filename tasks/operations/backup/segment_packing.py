@@ -15,8 +15,15 @@ from itertools import groupby
 from tasks.base.messages import Message, Wording
 from tasks.data.snapshots.catalog import Catalog, extend_entry_to_last_change
 from tasks.data.snapshots.format.signing import SigningKey, format_public_key
-from tasks.data.snapshots.segments.files import ChangeSegment, encode_pack, read_signed_segment_bytes, short_signer_id
+from tasks.data.snapshots.segments.files import (
+    MAX_SEGMENT_BYTES,
+    ChangeSegment,
+    encode_pack,
+    read_signed_segment_bytes,
+    short_signer_id,
+)
 from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.stores.confirmation import read_confirmed
 from tasks.errors import EtcdFlowsError, SnapshotDamaged, SnapshotError, StoreError, StoreMissing
 
 #: Maximum stored bytes of a pack: it has to fit into memory several times.
@@ -140,7 +147,7 @@ def _replace_with_pack(store: SnapshotStore, contents: Mapping[ChangeSegment, by
 
 def _store_pack(store: SnapshotStore, name: str, data: bytes) -> None:
     store.put(name, data)
-    if b"".join(store.read(name)) != data:
+    if read_confirmed(store, name, MAX_SEGMENT_BYTES, data.__eq__) != data:
         raise SnapshotDamaged(
             f"{name} in {store.name} differs from what was written",
             state="the segments that it was made of are kept",

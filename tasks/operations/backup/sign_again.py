@@ -29,6 +29,7 @@ from tasks.data.snapshots.format.signing import (
 )
 from tasks.data.snapshots.segments.files import MAX_SEGMENT_BYTES, parse_segment_key, short_signer_id
 from tasks.data.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES, ObjectInfo, SnapshotStore, collect_listing
+from tasks.data.snapshots.stores.confirmation import read_confirmed
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.data.snapshots.stores.phase import StorePhase
 from tasks.errors import EtcdFlowsError, InputError, Refused, StoreError, StoreMissing
@@ -214,7 +215,7 @@ def _get_size_limit(key: str) -> int:
 def _read_if_present(store: SnapshotStore, key: str) -> bytes | None:
     """Return an object's bytes; None if it was pruned or packed since the listing."""
     try:
-        return store.get(key, _get_size_limit(key))
+        return read_confirmed(store, key, _get_size_limit(key))
     except StoreMissing:
         return None
 

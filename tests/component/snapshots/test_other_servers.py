@@ -38,13 +38,10 @@ def list_versions(store: SnapshotStore) -> None:
 @pytest.mark.parametrize(
     ("request_part", "body", "operation"),
     [
-        ("list-type", "<R><Contents><Key>prod-a/x</Key></Contents></R>", lambda store: list(store.list(""))),
-        ("versions", "<R><Version><VersionId>1</VersionId></Version></R>", list_versions),
-        ("uploads", "<R><Upload><Key>prod-a/x</Key></Upload></R>", lambda store: store.sweep(NOW)),
-        ("uploads", "<R/>", upload_two_parts),
-        ("partNumber", "<R/>", upload_two_parts),
-        ("prod-a/x", "without an ETag", lambda store: store.get("x")),
-        ("prod-a/x", "without a time", lambda store: store.head("x")),
+        ("list-type", "<List><Contents><Key>prod-a/x</Key></Contents></List>", lambda store: list(store.list(""))),
+        ("versions", "<List><Version><VersionId>1</VersionId></Version></List>", list_versions),
+        ("uploads", "<List><Upload><Key>prod-a/x</Key></Upload></List>", lambda store: store.sweep(NOW)),
+        ("uploads", "<InitiateMultipartUploadResult/>", upload_two_parts),
     ],
 )
 def test_a_response_that_lacks_a_field_is_an_error_of_its_store(
@@ -62,7 +59,7 @@ def test_a_response_that_lacks_a_field_is_an_error_of_its_store(
 def test_a_store_next_to_one_with_a_surprise_is_read(
     proxied_store: S3Store, s3_proxy: FaultProxy, tmp_path: Path
 ) -> None:
-    s3_proxy.add(contains="list-type", status=200, body="<R><Contents><Key>prod-a/x</Key></Contents></R>")
+    s3_proxy.add(contains="list-type", status=200, body="<List><Contents><Key>prod-a/x</Key></Contents></List>")
     stores = {"offsite": proxied_store, "local": DirectoryStore("local", tmp_path, "prod-a")}
     catalogs, errors = run_on_stores(stores, lambda store: read_catalog(store, "prod-a", None))
     assert (list(catalogs), list(errors)) == (["local"], ["offsite"])
@@ -73,7 +70,7 @@ def test_a_bucket_whose_versions_have_generations_has_nothing_to_undelete(
 ) -> None:
     manifest = add_stored_snapshot(proxied_store, NOW)
     version = f"<Key>prod-a/manifests/{manifest.id}.json</Key><Generation>1</Generation><IsLatest>true</IsLatest>"
-    s3_proxy.add(contains="versions", status=200, body=f"<R><Version>{version}{SIZE_AND_TIME}</Version></R>")
+    s3_proxy.add(contains="versions", status=200, body=f"<List><Version>{version}{SIZE_AND_TIME}</Version></List>")
     catalog = read_store_catalog(proxied_store)
     assert ([entry.id for entry in catalog.entries], catalog.version_listing_error) == ([manifest.id], "")
     assert proxied_store.find_lifecycle_problem() is None

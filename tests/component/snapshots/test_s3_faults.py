@@ -165,7 +165,7 @@ def test_only_bytes_that_the_server_has_received_count_as_sent(proxied_store: S3
     assert complete_upload.sent == len(DATA)
 
 
-def test_an_object_replaced_while_it_is_read_is_reported_as_corrupt(
+def test_an_object_replaced_while_it_is_read_is_a_conflict(
     proxied_store: S3Store, s3_proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     upload(proxied_store)
@@ -174,7 +174,7 @@ def test_an_object_replaced_while_it_is_read_is_reported_as_corrupt(
     first = next(chunks)
     assert DATA.startswith(first)
     store_builder.upload(proxied_store, "data/x", os.urandom(len(DATA)))
-    with pytest.raises(StoreCorrupt, match="replaced"):
+    with pytest.raises(StoreConflict, match="replaced"):
         b"".join(chunks)
 
 

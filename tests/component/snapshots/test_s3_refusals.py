@@ -263,7 +263,7 @@ def test_a_web_server_is_reported_as_not_an_s3_server(status: int, kind: str) ->
     Thread(target=server.serve_forever, daemon=True).start()
     try:
         assert "is not an S3 server" in error_text_of(
-            store_at(f"http://127.0.0.1:{server.server_address[1]}"), list_objects
+            store_at(f"http://127.0.0.1:{server.server_address[1]}"), list_objects, kind=StoreUnavailable
         )
     finally:
         server.shutdown()

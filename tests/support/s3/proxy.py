@@ -1,17 +1,19 @@
 """A proxy that injects faults into chosen S3 requests, for faults that a real server can't be made to show.
 
-It speaks plain HTTP on loopback, and forwards other requests byte for byte. Signatures stay valid because the Host
+It speaks HTTP on loopback, and forwards other requests byte for byte. Signatures stay valid because the Host
 header is the one that the client signed. :attr:`FaultProxy.requests` records all requests.
 """
 
 import http.client
 import socket
+import ssl
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -51,6 +53,9 @@ class RequestFault:
         code: The S3 error code of that response.
         extra: Additional XML elements of that response.
         body: The body of that response, instead of an error.
+        page: Respond as a gateway instead of forwarding: with this body, none of the server's headers, and ``status``
+            or 200.
+        keep: The share of the response's body to send, with a length that fits.
         reset: Reset the connection after this many bytes of the response's body; 0 means before its headers.
         lose: Forward the request, but reset the connection instead of responding.
         corrupt: Change a byte of the response's body.
@@ -68,6 +73,8 @@ class RequestFault:
     code: str = "SlowDown"
     extra: str = ""
     body: str = ""
+    page: str | None = None
+    keep: float = 1.0
     reset: int | None = None
     lose: bool = False
     corrupt: bool = False
@@ -89,9 +96,11 @@ class FaultProxy:
     Args:
         upstream: Endpoint of the server.
         user: Signs requests again after headers were dropped.
+        ca: The CA of a server that speaks TLS. The proxy then does too, with ``server.crt`` next to that file.
     """
 
-    def __init__(self, upstream: str, user: User) -> None:
+    def __init__(self, upstream: str, user: User, ca: Path | None = None) -> None:
+        self._tls = ssl.create_default_context(cafile=ca) if ca else None
         self.requests: list[Request] = []
         self._user = user
         self._faults: list[RequestFault] = []
@@ -101,6 +110,7 @@ class FaultProxy:
 
         class Handler(BaseHTTPRequestHandler):
             protocol_version = "HTTP/1.1"
+            disable_nagle_algorithm = True
 
             def log_message(self, format: str, *args: object) -> None:
                 """Suppress the request log."""
@@ -115,6 +125,10 @@ class FaultProxy:
             do_GET = do_PUT = do_POST = do_HEAD = do_DELETE = do_any
 
         self._server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+        if ca:
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+            context.load_cert_chain(ca.with_name("server.crt"), ca.with_name("server.key"))
+            self._server.socket = context.wrap_socket(self._server.socket, server_side=True)
         self._server.daemon_threads = True
         self._thread = threading.Thread(target=self._server.serve_forever, daemon=True)
         self._thread.start()
@@ -122,7 +136,7 @@ class FaultProxy:
     @property
     def endpoint(self) -> str:
         """The URL for clients."""
-        return f"http://127.0.0.1:{self._server.server_address[1]}"
+        return f"{'https' if self._tls else 'http'}://127.0.0.1:{self._server.server_address[1]}"
 
     def add(self, **fault: Any) -> RequestFault:
         """Inject a :class:`RequestFault` from now on. If several apply to a request, the first one added is used."""
@@ -158,7 +172,9 @@ class FaultProxy:
                 fault.times -= 1
         fault = fault or RequestFault()
         time.sleep(fault.delay)
-        if fault.status:
+        if fault.page is not None:
+            _send_page(handler, fault.status or 200, fault.page.encode())
+        elif fault.status:
             _send_error(handler, fault)
         elif fault.reset == 0:
             _reset_connection(handler)
@@ -176,7 +192,7 @@ class FaultProxy:
         for name, value in (response_headers | fault.headers).items():
             if value is not None:
                 handler.send_header(name, value)
-        body = b"" if request.method == "HEAD" else content
+        body = b"" if request.method == "HEAD" else content[: int(len(content) * fault.keep)]
         if request.method != "HEAD":
             handler.send_header("content-length", str(len(body)))
         handler.end_headers()
@@ -189,7 +205,11 @@ class FaultProxy:
         request_headers = {name: value for name, value in request.headers.items() if name not in (*fault.drop, *_HOP)}
         if fault.drop:
             request_headers = _sign_again(self._user, request, request_headers)
-        connection = http.client.HTTPConnection(self._upstream, timeout=60)
+        connection = (
+            http.client.HTTPSConnection(self._upstream, timeout=60, context=self._tls)
+            if self._tls
+            else http.client.HTTPConnection(self._upstream, timeout=60)
+        )
         try:
             connection.putrequest(request.method, request.target, skip_host=True, skip_accept_encoding=True)
             for name, value in request_headers.items():
@@ -204,6 +224,16 @@ class FaultProxy:
             return response.status, response_headers, response.read()
         finally:
             connection.close()
+
+
+def _send_page(handler: BaseHTTPRequestHandler, status: int, page: bytes) -> None:
+    handler.send_response_only(status)
+    if page:
+        handler.send_header("content-type", "text/html")
+    handler.send_header("content-length", str(len(page)))
+    handler.end_headers()
+    if handler.command != "HEAD":
+        handler.wfile.write(page)
 
 
 def _send_error(handler: BaseHTTPRequestHandler, fault: RequestFault) -> None:
@@ -244,9 +274,9 @@ def _sign_again(user: User, request: Request, headers: dict[str, str]) -> dict[s
 
 
 @contextmanager
-def fault_proxy(upstream: str, user: User) -> Iterator[FaultProxy]:
+def fault_proxy(upstream: str, user: User, ca: Path | None = None) -> Iterator[FaultProxy]:
     """Run a proxy in front of a server during the block."""
-    proxy = FaultProxy(upstream, user)
+    proxy = FaultProxy(upstream, user, ca)
     try:
         yield proxy
     finally:

@@ -172,6 +172,12 @@ class S3Server:
         self._add_user(user)
         return user
 
+    def set_quota(self, bucket: str, max_bytes: int) -> None:
+        """Limit the size of a bucket."""
+        options = ("-n", "client.rgw.a", "--quota-scope=bucket", f"--bucket={bucket}", f"--max-size={max_bytes}")
+        for action in ("set", "enable"):
+            self._run("radosgw-admin", "quota", action, *options)
+
     # --- running ---
 
     def start(self) -> None:

@@ -45,6 +45,7 @@ from tasks.data.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
 from tasks.data.snapshots.format.codec import SnapshotCodec, compress_and_encrypt, decrypt_and_decompress
 from tasks.data.snapshots.format.versions import check_object_format
 from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.stores.confirmation import read_confirmed
 from tasks.errors import (
     EtcdFlowsError,
     InputError,
@@ -296,11 +297,12 @@ def read_intact_bundle(entry: CatalogEntry, store: SnapshotStore) -> bytes:
         ManifestError: It is missing, or differs from the manifest.
         StoreError: It can't be read.
     """
+    key, sha256 = recovery_bundle_key(entry.id), entry.manifest.bundle_sha256
     try:
-        data = store.get(recovery_bundle_key(entry.id), MAX_BUNDLE_BYTES)
+        data = read_confirmed(store, key, MAX_BUNDLE_BYTES, lambda data: hashlib.sha256(data).hexdigest() == sha256)
     except StoreMissing:
         raise ManifestError("the recovery bundle is missing", remedy="use another store, or another snapshot") from None
-    check_bundle_checksum(data, entry.manifest.bundle_sha256)
+    check_bundle_checksum(data, sha256)
     return data
 
 

@@ -9,6 +9,7 @@ manifest and mark that this machine has not read before (:mod:`.record_cache`), 
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import lru_cache, partial
 from itertools import chain
 from typing import NamedTuple
 
@@ -44,6 +45,7 @@ from tasks.data.snapshots.stores.base import (
     VersionHistory,
     collect_listing,
 )
+from tasks.data.snapshots.stores.confirmation import read_confirmed
 from tasks.data.snapshots.stores.manifests import parse_manifest, parse_manifest_id
 from tasks.errors import EtcdFlowsError, ManifestError, StoreError, StoreMissing
 from tasks.machines.parallel import ContextThreadPool
@@ -204,12 +206,27 @@ class _SnapshotReader:
             if isinstance(parsed, IgnoredManifest):
                 ignored.append(replace(parsed, is_accepted=parsed.key in accepted_keys))
             elif isinstance(parsed, _SignedManifest):
+                self._confirm_missing_data(parsed.manifest)
                 entries.append(_make_entry(store.name, parsed, self._objects.get(snapshot_id, ()), self._records))
         entries.sort(key=lambda entry: (entry.taken_at, entry.id), reverse=True)
         ignored.sort(key=lambda entry: entry.modified, reverse=True)
         return Catalog(
             store.name, store.where, self.cluster_name, self.trusted, (*entries,), (*ignored,), self._objects
         )
+
+    def _confirm_missing_data(self, manifest: Manifest) -> None:
+        """If the listing lacks a snapshot's data, or has another size, ask for that object, and correct the listing."""
+        listed = self._objects.get(manifest.id, ())
+        if any((info.key, info.bytes) == (manifest.object, manifest.object_bytes) for info in listed):
+            return
+        try:
+            stored = self.store.head(manifest.object)
+        except StoreError as error:  # for example owned by another user
+            if error.transient:
+                raise
+            return
+        if stored:
+            self._objects[manifest.id] = (stored, *(info for info in listed if info.key != manifest.object))
 
     def _read(self, listed: Sequence[ObjectInfo]) -> list[_Record | None]:
         """Return the record of each object: from the cache, or else from the store.
@@ -243,8 +260,9 @@ class _SnapshotReader:
     def _read_stored(self, info: ObjectInfo) -> _Record | None:
         if info.bytes > MAX_SMALL_OBJECT_BYTES:
             return self._describe_unusable(info, ManifestError(f"too large: {info.bytes} bytes"))
+        parse = lru_cache(partial(self._parse, info))  # so that a signature is verified once
         try:
-            data = self.store.get(info.key)
+            data = read_confirmed(self.store, info.key, is_intact=lambda data: _is_verified(parse(data)))
         except StoreMissing:
             return None
         except StoreError as error:  # for example archived, or owned by another user: others may be readable
@@ -252,7 +270,7 @@ class _SnapshotReader:
                 raise
             self._read_errors[info.key] = error
             return self._describe_unusable(info, error)
-        if _is_verified(record := self._parse(info, data)):
+        if _is_verified(record := parse(data)):
             self.cache.add(info, data)
         return record
 

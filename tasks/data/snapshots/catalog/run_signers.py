@@ -23,6 +23,7 @@ from tasks.data.snapshots.format.signing import (
 )
 from tasks.data.snapshots.segments.files import MAX_SEGMENT_BYTES
 from tasks.data.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES, PARALLEL_STORE_READS, SnapshotStore
+from tasks.data.snapshots.stores.confirmation import read_confirmed
 from tasks.data.snapshots.stores.kinds import create_store_client
 from tasks.errors import InputError, StoreError
 from tasks.machines.parallel import ContextThreadPool
@@ -77,7 +78,7 @@ def _read_signers(store: SnapshotStore, object_keys: Iterable[str]) -> list[str]
 
     def read(object_key: str) -> str:
         with suppress(StoreError):
-            return read_claimed_signer(store.get(object_key, MAX_SEGMENT_BYTES)) or ""
+            return read_claimed_signer(read_confirmed(store, object_key, MAX_SEGMENT_BYTES)) or ""
         return ""
 
     with ContextThreadPool(PARALLEL_STORE_READS, thread_name_prefix="signers") as readers:

@@ -38,6 +38,7 @@ from tasks.data.snapshots.segments.listing import read_segment_listing
 from tasks.data.snapshots.segments.rebuild import replay_changes_to_target, truncate_to_revision
 from tasks.data.snapshots.segments.recovery_target import RebuiltState, RecoveryTarget
 from tasks.data.snapshots.stores.base import PARALLEL_STORE_READS, SnapshotStore
+from tasks.data.snapshots.stores.confirmation import FailedReads
 from tasks.errors import (
     ChangesUnreadable,
     DecryptionError,
@@ -93,7 +94,7 @@ def download_snapshot(
 
     Raises:
         InputError: The destination can't be written, or has different contents.
-        StoreCorrupt: The store returned different bytes than were stored there.
+        StoreCorrupt: The store has returned, twice, different bytes than were stored there.
         DecryptionError: The key is wrong or missing.
         SnapshotDamaged: The result is not the database that was captured.
         SnapshotError: The disk is full.
@@ -117,8 +118,15 @@ def download_snapshot(
             f"{destination.parent} can't be used: {error.strerror}", remedy="give a path in an existing directory"
         ) from error
     with _open_partial_file(destination) as file, ProgressMeter(f"downloading from {store.name}") as meter:
-        write = _make_writer(file, is_durable=is_durable)
-        digest = _decode_and_write(manifest, store, keys, write, meter, hashed=not entry.recovery_target)
+
+        def write_database(stream: SnapshotStream) -> DatabaseDigest:
+            with _translate_disk_errors(destination):
+                file.seek(0)
+                file.truncate()
+            write = _make_writer(file, is_durable=is_durable)
+            return _decode_and_write(manifest, store, keys, write, stream, hashed=not entry.recovery_target)
+
+        digest = VerifyingSnapshotReader(manifest, store, meter).read(write_database)
         fetched = FetchedSnapshot(destination, digest.bytes, digest.sha256, digest.has_trailer, manifest.id)
         with _translate_disk_errors(destination):
             file.flush()
@@ -228,7 +236,34 @@ def _prefetched_or_packed_segment(
 
 
 class VerifyingSnapshotReader:
-    """Reads a snapshot's stored bytes, and counts and hashes them."""
+    """Reads a snapshot's stored bytes, again if need be: see :mod:`tasks.data.snapshots.stores.confirmation`."""
+
+    def __init__(self, manifest: Manifest, store: SnapshotStore, meter: ProgressMeter) -> None:
+        self._manifest, self._store, self._meter = manifest, store, meter
+
+    def read[T](self, use: Callable[[SnapshotStream], T]) -> T:
+        """Pass the bytes to a function that verifies them, and return its result. It is called once for each read.
+
+        Raises:
+            StoreCorrupt: Two complete reads have returned the same wrong bytes.
+            StoreUnavailable: The store does not respond, or no two complete reads agree.
+        """
+        failed_reads = FailedReads(self._store, self._manifest.object)
+        while True:
+            stream = SnapshotStream(self._manifest, self._store, self._meter)
+            try:
+                return use(stream)
+            except StoreError:
+                if stream.is_failure_final(failed_reads):
+                    raise
+
+    def verify_against_manifest(self) -> DatabaseDigest:
+        """Compare all bytes with the manifest, and return their digest. Raises what :meth:`read` does."""
+        return self.read(SnapshotStream.verify_against_manifest)
+
+
+class SnapshotStream:
+    """One read of a snapshot's stored bytes, which counts and hashes them."""
 
     def __init__(self, manifest: Manifest, store: SnapshotStore, meter: ProgressMeter) -> None:
         self._manifest = manifest
@@ -237,13 +272,27 @@ class VerifyingSnapshotReader:
         self._hasher = SnapshotHasher()
         self._read_bytes = 0
         self._chunks = store.read(manifest.object)
+        self._error: StoreError | None = None
+        self._wrong_digest: DatabaseDigest | None = None
 
     def __iter__(self) -> Iterator[bytes]:
-        for chunk in self._chunks:
-            self._hasher.feed(chunk)
-            self._read_bytes += len(chunk)
-            self._meter.update(self._read_bytes, self._manifest.object_bytes)
-            yield chunk
+        try:
+            for chunk in self._chunks:
+                self._hasher.feed(chunk)
+                self._read_bytes += len(chunk)
+                self._meter.update(self._read_bytes, self._manifest.object_bytes)
+                yield chunk
+        except StoreError as error:
+            self._error = error
+            raise
+
+    def is_failure_final(self, failed_reads: FailedReads) -> bool:
+        """After an error: whether another read would change nothing. That includes errors of a copy's target."""
+        if self._error:
+            return failed_reads.confirm_error(self._error)
+        if self._wrong_digest:
+            return failed_reads.confirm_content(self._wrong_digest.bytes, self._wrong_digest.sha256)
+        return True
 
     def verify_against_manifest(self) -> DatabaseDigest:
         """Read the rest, and compare all bytes with the manifest; returns their digest.
@@ -253,9 +302,12 @@ class VerifyingSnapshotReader:
         """
         for _ in self:
             pass
+        if self._error:
+            raise self._error
         manifest, digest = self._manifest, self._hasher.finish()
         if (digest.bytes, digest.sha256) == (manifest.object_bytes, manifest.object_sha256):
             return digest
+        self._wrong_digest = digest
         damage = "truncated" if self._read_bytes < manifest.object_bytes else "longer than the original"
         if self._read_bytes == manifest.object_bytes:
             damage = "modified, by a failing disk or on purpose"
@@ -283,7 +335,7 @@ def _decode_and_write(
     store: SnapshotStore,
     keys: DecryptionKeys | None,
     write: Callable[[bytes], None],
-    meter: ProgressMeter,
+    stream: SnapshotStream,
     *,
     hashed: bool,
 ) -> DatabaseDigest:
@@ -294,7 +346,6 @@ def _decode_and_write(
             has the SHA-256 in the manifest. A database that is changed afterwards is hashed then, and hashing takes
             half of the time.
     """
-    reader = VerifyingSnapshotReader(manifest, store, meter)
     is_stored_as_it_is = (manifest.compression, manifest.encryption) == ("none", "none")  # then one hash is both
     hasher, written_bytes = SnapshotHasher(), 0
     helper_thread = ContextThreadPool(1, thread_name_prefix="fetch")  # takes a chunk while the next one is decoded
@@ -318,13 +369,13 @@ def _decode_and_write(
 
     try:
         with helper_thread:
-            decode_snapshot_stream(reader, manifest.compression, manifest.encryption, keys, take_chunk)
+            decode_snapshot_stream(stream, manifest.compression, manifest.encryption, keys, take_chunk)
         if pending:
             pending.result()
     except SnapshotError as error:
-        reader.verify_against_manifest()  # if the stored bytes were changed, this error explains more
+        stream.verify_against_manifest()  # if the stored bytes were changed, this error explains more
         raise _decoding_error(error, manifest, store) from error
-    stored_digest = reader.verify_against_manifest()
+    stored_digest = stream.verify_against_manifest()
     if is_stored_as_it_is:
         digest = stored_digest
     elif hashed:
@@ -398,7 +449,6 @@ def _open_partial_file(destination: Path) -> Iterator[BinaryIO]:
             raise InputError(f"{path} is being written by another process", remedy="wait for it, or give another path")
         try:
             os.fchmod(file.fileno(), 0o600)
-            file.truncate(0)
             yield file
         finally:
             path.unlink(missing_ok=True)

@@ -17,7 +17,7 @@ from tasks.base.messages import Command, Message
 from tasks.base.output.progress import ProgressMeter, emit
 from tasks.data.snapshots.bundle.recovery_bundle import read_intact_bundle, recovery_bundle_key
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry
-from tasks.data.snapshots.download.fetch import VerifyingSnapshotReader
+from tasks.data.snapshots.download.fetch import SnapshotStream, VerifyingSnapshotReader
 from tasks.data.snapshots.format.manifest import manifest_from_json, manifest_key
 from tasks.data.snapshots.format.marks import (
     VERIFICATION_LEVELS,
@@ -30,6 +30,7 @@ from tasks.data.snapshots.format.marks import (
 from tasks.data.snapshots.format.signing import SigningKey, verify_signed_json, verify_signed_object
 from tasks.data.snapshots.segments.files import MAX_SEGMENT_BYTES
 from tasks.data.snapshots.stores.base import SnapshotStore, collect_listing
+from tasks.data.snapshots.stores.confirmation import read_confirmed
 from tasks.errors import ManifestError, StoreConflict, StoreCorrupt, StoreMissing
 
 
@@ -81,27 +82,30 @@ def copy_snapshot(
     existing = _find_existing_copy(entry, target_catalog)
     if existing and not existing.invalid_reason:
         return CopiedSnapshot(entry.id, source.name, target.name, 0, "")
-    document = source.get(manifest_key(entry.id))
+    document = read_confirmed(source, manifest_key(entry.id))
     if manifest_from_json(verify_signed_json(manifest_key(entry.id), document, trusted)) != manifest:
         raise ManifestError(
             f"the manifest of {entry.id} in {source.name} was replaced since it was read",
             state="nothing was copied",
             remedy="find out what else writes there",
         )
-    meter = ProgressMeter(f"copying to {target.name}")
-    reader = VerifyingSnapshotReader(manifest, source, meter)
-    with meter, target.upload(manifest.object, size_hint=manifest.object_bytes) as upload:
-        for chunk in reader:
-            upload.write(chunk)
-        reader.verify_against_manifest()
-        proof = upload.commit(manifest.object_sha256)
+
+    def upload_data(stream: SnapshotStream) -> str:
+        with target.upload(manifest.object, size_hint=manifest.object_bytes) as upload:
+            for chunk in stream:
+                upload.write(chunk)
+            stream.verify_against_manifest()
+            return upload.commit(manifest.object_sha256)
+
+    with ProgressMeter(f"copying to {target.name}") as meter:
+        proof = VerifyingSnapshotReader(manifest, source, meter).read(upload_data)
     if entry.bundle:
         _copy_bundle(entry, source, target)
     comparison_ids = [mark.id for mark in (*entry.list_marks(Split), *entry.list_marks(Equal))]
     for mark in entry.marks:  # before the manifest, or retention could remove it
         if mark.content and mark.id in (*entry.status.pins, *comparison_ids):
             with suppress(ManifestError):  # one that no trusted key signed stays where it is
-                signed = source.get(mark.key)
+                signed = read_confirmed(source, mark.key)
                 verify_signed_object(mark.key, signed, trusted)
                 target.put(mark.key, signed)
     if not existing:
@@ -139,7 +143,7 @@ def copy_signed_objects(
         for listed in collect_listing(source.list(folder)):
             if listed.key not in target_keys and (listed.key.endswith(".age") or not only_encrypted):
                 with suppress(StoreMissing, ManifestError):
-                    data = source.get(listed.key, MAX_SEGMENT_BYTES)
+                    data = read_confirmed(source, listed.key, MAX_SEGMENT_BYTES)
                     verify_signed_object(listed.key, data, trusted)
                     target.put(listed.key, data)
                     copied += 1

@@ -14,6 +14,7 @@ from typing import Any
 
 from tasks.data.snapshots.format.signing import verify_signed_json
 from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.stores.confirmation import read_confirmed
 from tasks.errors import ManifestError, StoreError, StoreUnavailable
 from tasks.machines.parallel import ContextThreadPool
 
@@ -56,7 +57,7 @@ def check_store_version(store: SnapshotStore, cluster_name: str, trusted: str | 
 def _read_signed_record(store: SnapshotStore, key: str, trusted: str | None) -> dict[str, Any]:
     """Empty if no trusted key is known to have signed it."""
     try:
-        record: dict[str, Any] = verify_signed_json(key, store.get(key), trusted)
+        record: dict[str, Any] = verify_signed_json(key, read_confirmed(store, key), trusted)
     except StoreUnavailable:
         raise
     except ManifestError, StoreError:

@@ -40,6 +40,7 @@ from tasks.data.snapshots.format.signing import (
 )
 from tasks.data.snapshots.format.versions import check_object_format
 from tasks.data.snapshots.stores.base import ObjectInfo, SnapshotStore, VersionHistory
+from tasks.data.snapshots.stores.confirmation import read_confirmed
 from tasks.errors import InputError, SnapshotDamaged
 from tasks.machines.etcd.members import AuthStatus
 
@@ -261,7 +262,7 @@ def read_signed_segment_bytes(segment: ChangeSegment, store: SnapshotStore | Ver
     if segment.backlog_file:
         with suppress(FileNotFoundError):  # it was uploaded since
             return verify_signed_object(segment.key, segment.backlog_file.read_bytes(), segment.trusted)
-    return verify_signed_object(segment.key, store.get(segment.key, MAX_SEGMENT_BYTES), segment.trusted)
+    return verify_signed_object(segment.key, read_confirmed(store, segment.key, MAX_SEGMENT_BYTES), segment.trusted)
 
 
 def read_segment(segment: ChangeSegment, store: SnapshotStore, keys: DecryptionKeys | None) -> SegmentContents:

@@ -7,6 +7,7 @@ Source: Blob service REST API, "Put Block" and "Put Block List".
 
 import hashlib
 import io
+import re
 import secrets
 import threading
 from collections import deque
@@ -29,7 +30,7 @@ from tasks.base.config.snapshots import AzureSettings
 from tasks.data.snapshots.stores.azure_errors import ResponseTooLarge, translate_azure_errors
 from tasks.data.snapshots.stores.backend import StoreBackend, check_sent_data, follow_listing_pages
 from tasks.data.snapshots.stores.base import ObjectInfo, ObjectUpload, SnapshotStore
-from tasks.data.snapshots.stores.connections import find_ca_bundle
+from tasks.data.snapshots.stores.connections import InvalidResponse, find_ca_bundle
 from tasks.data.snapshots.stores.retries import ReadPosition, retry_request
 from tasks.errors import StoreMissing
 from tasks.machines.parallel import ContextThreadPool
@@ -140,7 +141,7 @@ class AzureBackend(StoreBackend):
 def _make_container_client(settings: AzureSettings) -> ContainerClient:
     session = requests.Session()
     session.headers["Accept-Encoding"] = "identity"
-    session.hooks["response"].append(_read_bounded_body)
+    session.hooks["response"] += [_read_bounded_body, _check_response]
     return ContainerClient(
         settings.account_url,
         settings.container,
@@ -167,6 +168,25 @@ def _read_bounded_body(response: Response, **_options: object) -> None:
             reader.close()
             raise ResponseTooLarge
     body.seek(0)
+
+
+def _check_response(response: Response, **_options: object) -> None:
+    """A hook for requests, after the body was read. Azure's library accepts an empty listing, and too short a block."""
+    if response.status_code < 300 and not _is_answer(response, response.raw.getvalue()):
+        raise InvalidResponse
+
+
+def _is_answer(response: Response, body: bytes) -> bool:
+    """Whether a successful response is Azure's, and complete (design.md#answers)."""
+    request = response.request
+    if request.method in ("PUT", "DELETE"):
+        return response.status_code == (201 if request.method == "PUT" else 202)
+    if "comp=list" in request.path_url:
+        return body.rstrip().endswith(b"</EnumerationResults>")
+    if request.method == "GET" and "x-ms-range" in request.headers:
+        sent_range = re.match(r"bytes (\d+)-(-?\d+)/", response.headers.get("Content-Range", ""))
+        return sent_range is not None and len(body) == int(sent_range[2]) - int(sent_range[1]) + 1
+    return "x-ms-blob-type" in response.headers
 
 
 def _load_credential(settings: AzureSettings) -> dict[str, str] | str | TokenCredential:

@@ -9,8 +9,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from tasks.base.config.snapshots import AzureSettings
-from tasks.data.snapshots.stores.connections import CONNECTION_EXPLANATIONS, ErrorExplanation, find_explanation
-from tasks.errors import InputError, StoreCorrupt, StoreError, StoreMissing, StoreUnavailable
+from tasks.base.messages import Wording
+from tasks.data.snapshots.stores.connections import (
+    CONNECTION_EXPLANATIONS,
+    ErrorExplanation,
+    build_full_store_remedy,
+    find_explanation,
+)
+from tasks.errors import InputError, StoreConflict, StoreCorrupt, StoreError, StoreMissing, StoreUnavailable
 
 
 class ResponseTooLarge(OSError):
@@ -64,7 +70,7 @@ _RESPONSE_EXPLANATIONS: tuple[ErrorExplanation, ...] = (
     ),
     (
         "ConditionNotMet",
-        StoreCorrupt,
+        StoreConflict,
         "the blob was replaced while it was read",
         "find out what else writes to the container, then run again",
     ),
@@ -88,6 +94,12 @@ _EXCEPTION_EXPLANATIONS: tuple[ErrorExplanation, ...] = (
         "ResponseTooLarge",
         StoreError,
         "{endpoint} has sent a response that is larger than any of Azure's",
+        "check this store's endpoint, and any proxy on the way to it",
+    ),
+    (
+        "InvalidResponse",
+        StoreUnavailable,
+        "{endpoint} is not Azure's, or a proxy has sent an empty, incomplete or other response in its place",
         "check this store's endpoint, and any proxy on the way to it",
     ),
     *CONNECTION_EXPLANATIONS,
@@ -120,7 +132,7 @@ def translate_azure_errors(store_name: str, settings: AzureSettings, action: str
         ) from error
 
 
-def _explain_error(error: Exception) -> tuple[type[StoreError], str, str]:
+def _explain_error(error: Exception) -> tuple[type[StoreError], str, Wording]:
     """Return the error class, and the templates of reason and remedy."""
     response = getattr(error, "response", None)
     if response is not None and response.status_code >= 300:
@@ -131,11 +143,16 @@ def _explain_error(error: Exception) -> tuple[type[StoreError], str, str]:
     return StoreError, type(error).__name__, "check this store's settings in the cluster file"
 
 
-def _explain_response(status: int, code: str) -> tuple[type[StoreError], str, str]:
+def _explain_response(status: int, code: str) -> tuple[type[StoreError], str, Wording]:
     for codes, error_class, reason, remedy in _RESPONSE_EXPLANATIONS:
         if code in codes.split():
             return error_class, f"{reason} ({code})", remedy
+    if status == 507 or ("Quota" in code and status not in (429, 503)):  # those are for a quota of requests
+        reason = f"container {{container}} is full: a quota or the account's capacity is used up ({code or status})"
+        return StoreError, reason, build_full_store_remedy("with soft delete or versions, space is freed only later")
     answer = f"{{endpoint}} answered {code or 'without a code of Azure'} (HTTP {status})"
     if status >= 500 or status in (408, 429):
         return StoreUnavailable, f"{answer}, even after several attempts", "try again later; see Azure's status page"
+    if not code and status != 413:  # not Azure's answer, so it says nothing about a blob
+        return StoreUnavailable, answer, "check this store's endpoint, and any proxy on the way to it"
     return StoreError, answer, "check the endpoint, and look the code up in Azure's documentation"

@@ -3,7 +3,8 @@
 A backend only talks to its server or file system; :class:`tasks.data.snapshots.stores.base.SnapshotStore` wraps it, and
 describes each method. A backend gets only valid keys, may list in any order, and may raise anything. It should raise a
 :class:`tasks.errors.StoreError` for each cause that it can explain, and ``StoreUnavailable`` if the request
-is worth a retry, which is left to the wrapper (:mod:`.retries`).
+is worth a retry, which is left to the wrapper (:mod:`.retries`). That includes a response which reports success, but is
+not the server's complete answer.
 """
 
 from abc import ABC, abstractmethod
@@ -155,6 +156,9 @@ class StoreBackend(ABC):
     def find_lifecycle_problem(self) -> LifecycleProblem | None:
         """Return what is wrong with the server's lifecycle rules; by default they are not read."""
         return None
+
+    def drop_cached(self, key: str) -> None:  # noqa: B027
+        """Make the next read of an object reach the store; by default each does."""
 
     def in_time[T](self, work: Callable[[], T]) -> T:
         """Call a function that sends many small requests; by default each of them has its own timeout."""

@@ -225,6 +225,13 @@ class VersionHistory:
         action = f"read the first version of {require_object_key(key)}"
         return self._send(action, lambda: join_object_chunks(key, self._versions.read(key), limit))
 
+    def head(self, key: str) -> ObjectInfo | None:
+        """Return size and time of an object's first version, or None if no version is left."""
+        return next((first for first in self.list(key) if first.key == key), None)
+
+    def drop_cached(self, key: str) -> None:
+        """Do nothing: each read of a version reaches the server."""
+
     def recover(self, key: str) -> None:
         """Make the first version of an object the current one again. May be repeated."""
         self._send(f"recover {key}", partial(self._versions.recover, require_object_key(key)))
@@ -279,7 +286,7 @@ class SnapshotStore:
         _note_object_change(key)
 
     def get(self, key: str, limit: int = MAX_SMALL_OBJECT_BYTES) -> bytes:
-        """Read a small object into memory.
+        """Read a small object into memory, once; to judge its content, use :func:`.confirmation.read_confirmed`.
 
         Raises:
             StoreMissing: It does not exist.
@@ -292,8 +299,16 @@ class SnapshotStore:
         return self._requests.read(f"read {key}", partial(self._backend.read, require_object_key(key)), start)
 
     def head(self, key: str) -> ObjectInfo | None:
-        """Return an object's size and times, or None if it does not exist."""
-        return self._requests.send(f"check {key}", partial(self._backend.head, require_object_key(key)))
+        """Return an object's size and times; None if the store says twice that it does not exist.
+
+        A response to HEAD has no body, so a gateway's 404 looks like the server's.
+        """
+        return self._head(key) or self._head(key)
+
+    def drop_cached(self, key: str) -> None:
+        """Make the next read of an object reach the store, not a cache on this machine."""
+        with _contain_errors(self.name, f"read {key}"):
+            self._backend.drop_cached(require_object_key(key))
 
     def list(self, prefix: str) -> Iterator[ObjectInfo]:
         """Yield all objects whose key starts with the prefix, sorted by key.
@@ -361,13 +376,16 @@ class SnapshotStore:
         with suppress(Exception):
             self._backend.close()
 
+    def _head(self, key: str) -> ObjectInfo | None:
+        return self._requests.send(f"check {key}", partial(self._backend.head, require_object_key(key)))
+
     def _delete_batch(self, keys: Sequence[str]) -> set[str]:
         action = f"remove objects from {self.where}"
         return self._requests.send(action, lambda: set(self._backend.delete_batch(keys))).intersection(keys)
 
     def _is_known_to_exist(self, key: str) -> bool:
         try:
-            return self.head(key) is not None
+            return self._head(key) is not None
         except StoreError as error:
             if error.transient:
                 raise

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
+from tasks.base.messages import Command, Message
 from tasks.errors import StoreError, StoreUnavailable
 
 _SYSTEM_CA_BUNDLES = (
@@ -13,6 +14,11 @@ _SYSTEM_CA_BUNDLES = (
     "/etc/pki/tls/certs/ca-bundle.crt",  # Fedora, RHEL
     "/etc/ssl/ca-bundle.pem",  # SUSE
 )
+
+
+class InvalidResponse(OSError):
+    """A response reports success, but is not the store's complete answer to the request."""
+
 
 #: Codes or a pattern of an error, its class, its meaning, and the remedy. The last two may have placeholders in braces.
 ErrorExplanation = tuple[str, type[StoreError], str, str]
@@ -81,6 +87,15 @@ CONNECTION_EXPLANATIONS: tuple[ErrorExplanation, ...] = (
         "or http://",
     ),
 )
+
+
+def build_full_store_remedy(hint_for_versions: str) -> Message:
+    """Return how to get space in a bucket or a container; the hint says when deleted objects still use some."""
+    return Message(
+        "enlarge it, or free up space: ",
+        Command("prune-snapshots").in_backticks,
+        f" removes what the retention rules no longer keep; {hint_for_versions}",
+    )
 
 
 def find_ca_bundle(ca: Path | None) -> str | None:

@@ -31,7 +31,7 @@ from tasks.base.messages import Command, Message, Wording
 from tasks.data.snapshots.stores.backend import ObjectInfo, ObjectUpload, StoreBackend
 from tasks.data.snapshots.stores.base import SnapshotStore, is_valid_object_key
 from tasks.data.snapshots.stores.retries import ReadPosition
-from tasks.errors import StoreCorrupt, StoreError, StoreMissing, StoreUnavailable
+from tasks.errors import StoreConflict, StoreCorrupt, StoreError, StoreMissing, StoreUnavailable
 
 _DISK_FULL_ERRNOS = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 _NOT_FOUND_ERRNOS = {errno.ENOENT, errno.ENOTDIR}
@@ -285,7 +285,7 @@ class DirectoryBackend(StoreBackend):
                 while remaining_bytes > 0:
                     chunk = file.read(min(FILE_CHUNK_BYTES, remaining_bytes))
                     if not chunk:
-                        raise StoreCorrupt(
+                        raise StoreConflict(
                             f"store {self.name}: {key} became shorter while it was read (missing bytes: "
                             f"{remaining_bytes})",
                             state="none of it is used",
@@ -293,6 +293,12 @@ class DirectoryBackend(StoreBackend):
                         )
                     remaining_bytes -= len(chunk)
                     yield chunk
+
+    @_with_timeout
+    def drop_cached(self, key: str) -> None:
+        """Drop a file's pages from the kernel's cache."""
+        with suppress(OSError), os.fdopen(self._tree.open(self._object_path(key)), "rb") as file:
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
     @_with_timeout
     def head(self, key: str) -> ObjectInfo | None:

@@ -5,6 +5,7 @@ from contextlib import suppress
 from tasks.data.snapshots.format.manifest import Manifest, is_snapshot_id, manifest_from_json, manifest_key
 from tasks.data.snapshots.format.signing import is_signed_by, verify_signed_json
 from tasks.data.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES, SnapshotStore, collect_listing
+from tasks.data.snapshots.stores.confirmation import read_confirmed
 from tasks.data.snapshots.stores.last_seen import LastSeenSnapshot
 from tasks.errors import ManifestError, StoreCorrupt, StoreMissing
 
@@ -55,5 +56,5 @@ def find_vanished_snapshot(store: SnapshotStore, trusted: str | None) -> LastSee
 
 def _has_signed_manifest(store: SnapshotStore, snapshot_id: str, trusted: str | None) -> bool:
     with suppress(StoreMissing, StoreCorrupt):
-        return is_signed_by(manifest_key(snapshot_id), store.get(manifest_key(snapshot_id)), trusted)
+        return is_signed_by(manifest_key(snapshot_id), read_confirmed(store, manifest_key(snapshot_id)), trusted)
     return False

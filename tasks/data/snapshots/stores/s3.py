@@ -102,15 +102,15 @@ class OriginalObjectVersions:
         versions = self._versions_by_key[key]
         if self._trusted and len(versions) > 1:
             for version_id, info in versions:
-                is_small = info.bytes <= MAX_SMALL_OBJECT_BYTES
-                if is_small and is_signed_by(key, self._read_version(key, version_id), self._trusted):
+                if info.bytes <= MAX_SMALL_OBJECT_BYTES and self._is_trusted_version(info, version_id):
                     return version_id
         return versions[0].id
 
-    def _read_version(self, key: str, version_id: str) -> bytes:
-        return join_object_chunks(
-            key, read_s3_object(self._bucket, key, ReadPosition(), version_id), MAX_SMALL_OBJECT_BYTES
-        )
+    def _is_trusted_version(self, info: ObjectInfo, version_id: str) -> bool:
+        chunks = read_s3_object(self._bucket, info.key, ReadPosition(), version_id)
+        data = join_object_chunks(info.key, chunks, MAX_SMALL_OBJECT_BYTES)
+        self._bucket.check_read_is_complete(info.key, len(data), info.bytes)
+        return is_signed_by(info.key, data, self._trusted)
 
 
 class S3Store(SnapshotStore):
@@ -180,7 +180,7 @@ class S3Backend(StoreBackend):
                 result = self._bucket.call("delete_objects", Delete={"Objects": objects})
         except StoreError as error:
             response = parse_s3_error_response(error.__cause__)
-            if error.transient and (response is None or response.status != 501):
+            if error.transient and (response is None or response.status not in (400, 403, 404, 405, 501)):
                 raise
             return
         for item in result.get("Deleted", ()):

@@ -20,10 +20,10 @@ lazy from botocore.utils import parse_timestamp
 
 from tasks.base.config.secrets import resolve_secret
 from tasks.base.config.snapshots import S3Settings
-from tasks.data.snapshots.stores.connections import find_ca_bundle
+from tasks.data.snapshots.stores.connections import InvalidResponse, find_ca_bundle
 from tasks.data.snapshots.stores.retries import ReadPosition
 from tasks.data.snapshots.stores.s3_errors import parse_s3_error_response, translate_s3_errors
-from tasks.errors import StoreConflict, StoreCorrupt
+from tasks.data.snapshots.stores.s3_responses import check_s3_response
 
 _CONNECT_TIMEOUT = 5.0
 _READ_TIMEOUT = 60.0  # seconds without a byte
@@ -84,6 +84,7 @@ def make_s3_client(settings: S3Settings, credentials: dict[str, str]) -> Any:
     ca = None if settings.ca is None and os.environ.get("AWS_CA_BUNDLE") else find_ca_bundle(settings.ca)
     client = session.client("s3", endpoint_url=settings.endpoint, verify=ca, config=config, **credentials)
     client.meta.events.register("before-sign.s3", _replace_checksums_by_md5)
+    client.meta.events.register_first("before-parse.s3.*", check_s3_response)
     client.meta.events.register("after-call.s3.GetBucketLifecycleConfiguration", _keep_raw_body)
     return client
 
@@ -203,6 +204,12 @@ class S3Bucket:
                 self.call("list_objects_v2", Prefix=self.full_key(key), MaxKeys=1)
                 raise
 
+    def check_read_is_complete(self, key: str, read_bytes: int, stored_bytes: int) -> None:
+        """Raise ``StoreUnavailable`` if a read has returned another size than the server has reported."""
+        with self.translate_errors(f"read {key}"):
+            if read_bytes != stored_bytes:
+                raise InvalidResponse
+
     def full_key(self, key: str) -> str:
         """Return an object's name in the bucket: the key with the store's prefix."""
         return f"{self.key_prefix}{key}"
@@ -274,20 +281,15 @@ def read_s3_object(bucket: S3Bucket, key: str, position: ReadPosition, version: 
 
     Raises:
         StoreMissing: The object does not exist.
-        StoreCorrupt: The object was replaced while it was read.
+        StoreConflict: The object was replaced while it was read.
     """
-    try:
-        with bucket.translate_errors(f"read {key}"):
-            if response := _request_remaining_bytes(bucket, key, position.offset, position.etag, version):
+    with bucket.translate_errors(f"read {key}"):
+        if response := _request_remaining_bytes(bucket, key, position.offset, position.etag, version):
+            with closing(response["Body"]) as body:
+                if position.offset and not response.get("ContentRange", "").startswith(f"bytes {position.offset}-"):
+                    raise InvalidResponse
                 position.etag = response["ETag"]
-                with closing(response["Body"]) as body:
-                    yield from body.iter_chunks(S3_READ_CHUNK_BYTES)
-    except StoreConflict as error:
-        raise StoreCorrupt(
-            f"store {bucket.store}: {key} was replaced while it was read",
-            state="the incomplete data was discarded",
-            remedy="find out what else writes to the bucket, then run again",
-        ) from error
+                yield from body.iter_chunks(S3_READ_CHUNK_BYTES)
 
 
 def _request_remaining_bytes(

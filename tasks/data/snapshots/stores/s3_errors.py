@@ -16,11 +16,18 @@ lazy from botocore.exceptions import BotoCoreError, ClientError
 lazy from botocore.parsers import ResponseParserError
 lazy from urllib3.exceptions import HTTPError
 
-from tasks.base.messages import Command, Message, Wording
-from tasks.data.snapshots.stores.connections import CONNECTION_EXPLANATIONS, ErrorExplanation, find_explanation
+from tasks.data.snapshots.stores.connections import (
+    CONNECTION_EXPLANATIONS,
+    ErrorExplanation,
+    build_full_store_remedy,
+    find_explanation,
+)
 from tasks.errors import InputError, StoreConflict, StoreCorrupt, StoreError, StoreMissing, StoreUnavailable
 
-_STORE_FULL_CODES = "QuotaExceeded XMinioStorageFull"
+#: Ceph has QuotaExceeded, MinIO XMinioAdminBucketQuotaExceeded and XMinioStorageFull.
+_FULL_CODES = re.compile("Quota(Exceeded|Reached)|StorageFull|InsufficientStorage")
+#: Garage and Backblaze use the code AccessDenied, so only their message shows it.
+_FULL_MESSAGES = re.compile("(?i)quota (is )?(reached|exceeded)|storage cap exceeded|no space left")
 
 
 @dataclass(frozen=True)
@@ -33,14 +40,22 @@ class S3ErrorResponse:
     facts: dict[str, Any]
     headers: dict[str, str]
 
+    @property
+    def is_store_full(self) -> bool:
+        """Whether it says that space or a quota is used up. A quota of requests has status 429 or 503."""
+        says_full = _FULL_CODES.search(self.code) or _FULL_MESSAGES.search(str(self.facts.get("Message")))
+        return self.status == 507 or (bool(says_full) and self.status not in (429, 503))
+
 
 _CHECK_KEYS_REMEDY = (
     "check access_key and secret_key of this store (or the profile, environment or role that boto3 takes them from)"
 )
 _NOT_AN_S3_SERVER = (
-    "{endpoint} is not an S3 server",
-    "check host and port of the endpoint; use the S3 API, not the console or a web site",
+    "{endpoint} is not an S3 server, or a proxy has sent an empty, incomplete or other response in its place",
+    "check any proxy on the way, and host and port of the endpoint: use the S3 API, not the console or a web site",
 )
+_STORE_FULL = "bucket {bucket} is full: its quota or its user's is used up, or the server's disks are ({code})"
+_VERSIONS_HINT = "in a bucket with versions, only a lifecycle rule with NoncurrentVersionExpiration frees space"
 _RUN_AGAIN_REMEDY = "run again; if it persists, the data is damaged, or a proxy modifies it"
 
 #: The explanation for a response with status 413, which S3 servers don't use: parts of a snapshot have 5 MiB, stored
@@ -92,12 +107,6 @@ _RESPONSE_EXPLANATIONS: tuple[ErrorExplanation, ...] = (
         "set this store's region to {other_region} in the cluster file",
     ),
     (
-        _STORE_FULL_CODES,
-        StoreError,
-        "the server's disks are full, or the quota of the bucket or the user is used up",
-        "enlarge it, or free up space",
-    ),
-    (
         "InvalidObjectState",
         StoreError,
         "the object is archived and can't be read immediately",
@@ -116,7 +125,12 @@ _RESPONSE_EXPLANATIONS: tuple[ErrorExplanation, ...] = (
         "checksum mismatch: data was modified in transfer",
         _RUN_AGAIN_REMEDY,
     ),
-    ("PreconditionFailed", StoreConflict, "the object was replaced", "find out what else writes to the bucket"),
+    (
+        "PreconditionFailed",
+        StoreConflict,
+        "the object was replaced while it was read",
+        "find out what else writes to the bucket, then run again",
+    ),
     (
         "NotImplemented InvalidRequest InvalidArgument InvalidStorageClass ObjectLockConfigurationNotFoundError",
         StoreError,
@@ -135,7 +149,7 @@ _EXCEPTION_EXPLANATIONS: tuple[ErrorExplanation, ...] = (
         "set access_key and secret_key of this store by reference, or a profile; or set AWS_ACCESS_KEY_ID and "
         "AWS_SECRET_ACCESS_KEY for the process that runs the flow",
     ),
-    ("ResponseParserError", StoreError, *_NOT_AN_S3_SERVER),
+    ("ResponseParserError|InvalidResponse", StoreUnavailable, *_NOT_AN_S3_SERVER),
     *CONNECTION_EXPLANATIONS,
 )
 
@@ -176,22 +190,11 @@ def translate_s3_errors(location: dict[str, str], action: str) -> Iterator[None]
         response = parse_s3_error_response(error)
         error_class, reason, remedy = _explain_exception(error) if response is None else _explain_response(response)
         placeholders = location | (_response_placeholders(response) if response else {"error": error})
+        is_full = response is not None and response.is_store_full
         raise error_class(
             f"store {location['store']}: can't {action}: {reason.format(**placeholders)}",
-            remedy=_add_pruning_advice(remedy.format(**placeholders), response) or None,
+            remedy=build_full_store_remedy(_VERSIONS_HINT) if is_full else remedy.format(**placeholders) or None,
         ) from error
-
-
-def _add_pruning_advice(remedy: str, response: S3ErrorResponse | None) -> Wording:
-    """Return the remedy; if the store is full, with how to free up space."""
-    if response is None or response.code not in _STORE_FULL_CODES.split():
-        return remedy
-    return Message(
-        f"{remedy}: ",
-        Command("prune-snapshots").in_backticks,
-        " removes what the retention rules no longer keep; in a bucket with versions, only a lifecycle rule with "
-        "NoncurrentVersionExpiration frees space",
-    )
 
 
 def parse_s3_error_response(error: BaseException | None) -> S3ErrorResponse | None:
@@ -203,21 +206,20 @@ def parse_s3_error_response(error: BaseException | None) -> S3ErrorResponse | No
     facts = response["Error"]
     operation = getattr(error, "operation_name", "")
     status = int(metadata.get("HTTPStatusCode", 0))
-    return S3ErrorResponse(str(facts.get("Code", status)), status, operation, facts, metadata.get("HTTPHeaders", {}))
+    return S3ErrorResponse(str(facts.get("Code") or status), status, operation, facts, metadata.get("HTTPHeaders", {}))
 
 
 def _explain_response(response: S3ErrorResponse) -> tuple[type[StoreError], str, str]:
     """Return the error class, and the templates of reason and remedy, for an error response."""
     if response.status == 413:
         return StoreError, *_REQUEST_TOO_LARGE
+    if response.is_store_full:
+        return StoreError, _STORE_FULL, ""
     has_s3_code = not response.code.isdigit() or response.operation.startswith("Head")
+    is_foreign = response.status == 404 or "xml" not in response.headers.get("content-type", "xml")
     # HTML with one of these three statuses comes from a load balancer whose S3 server is down.
-    if (
-        not has_s3_code
-        and response.status not in (502, 503, 504)
-        and "xml" not in response.headers.get("content-type", "xml")
-    ):
-        return StoreError, *_NOT_AN_S3_SERVER
+    if not has_s3_code and is_foreign and response.status not in (502, 503, 504):
+        return StoreUnavailable, *_NOT_AN_S3_SERVER
     for codes, error_class, reason, remedy in _RESPONSE_EXPLANATIONS:
         if response.code in codes.split():
             return error_class, f"{reason} ({{code}})", remedy

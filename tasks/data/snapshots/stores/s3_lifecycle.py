@@ -26,7 +26,11 @@ _NONCURRENT_CONDITIONS = ("DaysSinceNoncurrentTime", "NoncurrentTimeBefore", "Nu
 
 
 def read_lifecycle_rules(bucket: S3Bucket) -> list[LifecycleRule] | None:
-    """Return the rules of a bucket; None if the server or the credentials don't allow to read them."""
+    """Return the rules of a bucket; None if the server or the credentials don't allow to read them.
+
+    Raises:
+        StoreUnavailable: There was no answer.
+    """
 
     def request() -> dict[str, Any]:
         with bucket.translate_errors("read the lifecycle rules"):
@@ -36,6 +40,8 @@ def read_lifecycle_rules(bucket: S3Bucket) -> list[LifecycleRule] | None:
         response = retry_request(request)
     except StoreError as error:
         error_response = parse_s3_error_response(error.__cause__)
+        if error.transient and (error_response is None or error_response.code.isdigit()):
+            raise
         return [] if error_response and error_response.code == "NoSuchLifecycleConfiguration" else None
     rules: list[LifecycleRule] = response.get("Rules", [])
     return rules if all("Status" in rule for rule in rules) else list(convert_google_rules(response[RAW_BODY]))

@@ -179,13 +179,19 @@ class S3Upload(ObjectUpload):
             return "checksum"
         if "kms" in str(metadata.get("ServerSideEncryption", "")) and self._bucket.is_amazon:
             return "checksum"  # Amazon has compared each part's MD5; with a KMS key, the ETag is not an MD5
-        hasher = hashlib.sha256()
-        for chunk in resume_reading(partial(read_s3_object, self._bucket, self._key)):
-            hasher.update(chunk)
-            self.progress()
-        if hasher.hexdigest() != sha256:
+        if all(retry_request(self._read_back) != sha256 for _ in range(2)):  # one read may be spoiled on the way
             raise self._discard_damaged_object("the stored data has a different SHA-256")
         return "read back"
+
+    def _read_back(self) -> str:
+        """Return the SHA-256 of the stored object, in hex."""
+        hasher, read_bytes = hashlib.sha256(), 0
+        for chunk in resume_reading(partial(read_s3_object, self._bucket, self._key)):
+            hasher.update(chunk)
+            read_bytes += len(chunk)
+            self.progress()
+        self._bucket.check_read_is_complete(self._key, read_bytes, self._written_bytes)
+        return hasher.hexdigest()
 
     def _read_metadata(self, response: dict[str, Any]) -> dict[str, Any]:
         try:
