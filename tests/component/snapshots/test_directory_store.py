@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from tasks.data.snapshots.stores.directory import DirectoryStore
-from tasks.errors import StoreCorrupt, StoreError, StoreMissing
+from tasks.errors import StoreConflict, StoreCorrupt, StoreError, StoreMissing
 from tests.support.skips import not_run
 from tests.support.snapshots import store_builder
 
@@ -183,14 +183,14 @@ def test_a_file_that_is_read_back_changed_is_removed(
     assert all_paths(tmp_path / "backups") == set()
 
 
-def test_a_file_that_shrinks_while_it_is_read_is_reported_as_corrupt(
+def test_a_file_that_shrinks_while_it_is_read_is_a_conflict(
     directory_store: DirectoryStore, tmp_path: Path
 ) -> None:
     directory_store.put("data/x", bytes(3 * MIB))
     chunks = directory_store.read("data/x")
     next(chunks)
     os.truncate(tmp_path / "backups/prod-a/data/x", 100)
-    with pytest.raises(StoreCorrupt, match="shorter while it was read"):
+    with pytest.raises(StoreConflict, match="shorter while it was read"):
         list(chunks)
 
 

@@ -86,6 +86,11 @@ def test_a_rule_in_the_form_of_google_that_deletes_by_age_is_reported(
     assert "deletes snapshots by age" in str(proxied_store.find_lifecycle_problem())
 
 
+def test_the_bare_404_of_garage_for_lifecycle_rules_is_no_outage(proxied_store: S3Store, s3_proxy: FaultProxy) -> None:
+    s3_proxy.add(contains="lifecycle", status=404, page="")
+    assert proxied_store.find_lifecycle_problem() is None
+
+
 def test_a_versioned_bucket_without_a_lock_needs_a_lifecycle_rule_too(
     s3_server: S3Server, make_s3_store: Callable[..., S3Store]
 ) -> None:

@@ -289,7 +289,7 @@ class DirectoryBackend(StoreBackend):
                             f"store {self.name}: {key} became shorter while it was read (missing bytes: "
                             f"{remaining_bytes})",
                             state="none of it is used",
-                            remedy="find out what else writes there, and use another snapshot",
+                            remedy="find out what else writes there, then run again",
                         )
                     remaining_bytes -= len(chunk)
                     yield chunk

@@ -54,7 +54,7 @@ _NOT_AN_S3_SERVER = (
     "{endpoint} is not an S3 server, or a proxy has sent an empty, incomplete or other response in its place",
     "check any proxy on the way, and host and port of the endpoint: use the S3 API, not the console or a web site",
 )
-_STORE_FULL = "bucket {bucket} is full: its quota or its user's is used up, or the server's disks are ({code})"
+_STORE_FULL = "bucket {bucket} is full: a quota, or the space on the server's disks, is used up ({code})"
 _VERSIONS_HINT = "in a bucket with versions, only a lifecycle rule with NoncurrentVersionExpiration frees space"
 _RUN_AGAIN_REMEDY = "run again; if it persists, the data is damaged, or a proxy modifies it"
 
@@ -216,7 +216,9 @@ def _explain_response(response: S3ErrorResponse) -> tuple[type[StoreError], str,
     if response.is_store_full:
         return StoreError, _STORE_FULL, ""
     has_s3_code = not response.code.isdigit() or response.operation.startswith("Head")
-    is_foreign = response.status == 404 or "xml" not in response.headers.get("content-type", "xml")
+    # Garage says with a bare 404 that a bucket has no lifecycle rules.
+    is_bare_404 = response.status == 404 and response.operation != "GetBucketLifecycleConfiguration"
+    is_foreign = is_bare_404 or "xml" not in response.headers.get("content-type", "xml")
     # HTML with one of these three statuses comes from a load balancer whose S3 server is down.
     if not has_s3_code and is_foreign and response.status not in (502, 503, 504):
         return StoreUnavailable, *_NOT_AN_S3_SERVER
