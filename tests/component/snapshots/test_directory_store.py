@@ -183,9 +183,7 @@ def test_a_file_that_is_read_back_changed_is_removed(
     assert all_paths(tmp_path / "backups") == set()
 
 
-def test_a_file_that_shrinks_while_it_is_read_is_a_conflict(
-    directory_store: DirectoryStore, tmp_path: Path
-) -> None:
+def test_a_file_that_shrinks_while_it_is_read_is_a_conflict(directory_store: DirectoryStore, tmp_path: Path) -> None:
     directory_store.put("data/x", bytes(3 * MIB))
     chunks = directory_store.read("data/x")
     next(chunks)

@@ -177,7 +177,7 @@ def _check_response(response: Response, **_options: object) -> None:
 
 
 def _is_answer(response: Response, body: bytes) -> bool:
-    """Whether a successful response is Azure's, and complete (design.md#answers)."""
+    """Whether a successful response is Azure's, and complete."""
     request = response.request
     if request.method in ("PUT", "DELETE"):
         return response.status_code == (201 if request.method == "PUT" else 202)

@@ -1,4 +1,4 @@
-"""The one rule by which an object counts as damaged, missing or unreadable (design.md#answers).
+"""The one rule by which an object counts as damaged, missing or unreadable.
 
 A proxy, a cache or a file server can spoil one read of an intact object. So bad news is believed only once a second
 read has brought the same, and wrong content only if it also has the size that the store reports.

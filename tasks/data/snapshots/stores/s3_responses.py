@@ -1,4 +1,4 @@
-"""What an S3 server's successful response to each request looks like (design.md#answers).
+"""What an S3 server's successful response to each request looks like.
 
 A gateway can answer 200 with no body, or with a web page. boto3 accepts that as an empty listing, or a stored object.
 """
