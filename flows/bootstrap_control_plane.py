@@ -11,11 +11,11 @@ from flows.declarations.clusters import BootstrapCluster
 from flows.reports.restore import RestoreReport, report_creation_plan, report_restore
 from flows.runtime.apply import apply_plan
 from tasks.base.config.cluster import Cluster
-from tasks.data.cluster.data_dir_reader import restore_scratch_dir
 from tasks.data.cluster.inspect import refresh_state
 from tasks.data.cluster.locking import cluster_lock
 from tasks.data.cluster.needs import check_needs
 from tasks.data.cluster.state import ClusterState
+from tasks.data.snapshots.verify.temporary_member import local_scratch_directory
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.plans.executor import stop_with_state
 from tasks.machines.plans.model import Plan, Stage, make_plan
@@ -51,7 +51,7 @@ def bootstrap_control_plane(
     """
     cluster = state.cluster
     check_control_plane_request(request, options.api_endpoint)
-    with restore_scratch_dir(cluster) as scratch:
+    with local_scratch_directory() as scratch:
         source = fetch_source_of(owner, request, scratch)
         control_plane = fetch_lost_control_plane(owner, cluster, source, request.choice.store, options.api_endpoint)
         check_hosts_can_become_nodes(cluster, control_plane)

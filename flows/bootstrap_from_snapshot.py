@@ -17,10 +17,10 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message, Options, list_options
 from tasks.base.overrides import Override
 from tasks.data.cluster.authority import recover_ca
-from tasks.data.cluster.data_dir_reader import restore_scratch_dir
 from tasks.data.cluster.locking import cluster_lock
 from tasks.data.cluster.needs import check_needs
 from tasks.data.cluster.state import ClusterState
+from tasks.data.snapshots.verify.temporary_member import local_scratch_directory
 from tasks.errors import InputError
 from tasks.health.preflight import add_waiver_notes, check_preflight_passed, list_blocking_checks
 from tasks.machines.plans.executor import stop_with_state
@@ -56,7 +56,7 @@ def bootstrap_from_snapshot(
         Refused: A check of the snapshot or a host has failed.
     """
     owner, request = snapshot_request
-    with restore_scratch_dir(state.cluster) as scratch:
+    with local_scratch_directory() as scratch:
         source = fetch_source_of(owner, request, scratch)
         if request.clone:  # it gets a CA of its own
             check_clone_is_separate(state.cluster, owner, source)

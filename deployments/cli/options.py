@@ -18,7 +18,7 @@ show_secrets_option = click.option("--show-secrets", is_flag=True, help="Also pr
 scratch_option = click.option(
     "--scratch",
     type=click.Path(path_type=Path, file_okay=False, exists=True),
-    help="Directory with free space for twice the database; by default the system's temporary directory.",
+    help="Directory with free space for twice the database; by default $TMPDIR or /var/tmp.",
 )
 notify_option = click.option(
     "--notify",

@@ -188,7 +188,7 @@ def trust_signers_option() -> Any:
 
 def scratch_option() -> Any:
     """Declare the option for the directory of large temporary files."""
-    text = "Directory with free space for twice the database; by default the system's temporary directory."
+    text = "Directory with free space for twice the database; by default $TMPDIR or /var/tmp."
     return option(text, "", metavar="DIR")
 
 

@@ -50,8 +50,8 @@ def run_and_assert_synced(product: ClusterCli, flow: str, *words: str) -> CliRes
 
 
 def is_needed_on_worker(product: ClusterCli, path: Path) -> bool:
-    """Return whether a path is in the state directory or the store, except for locks and temporary files."""
-    if path.name.endswith(".lock") or path.is_relative_to(product.state_dir / "restore"):
+    """Return whether a path is in the state directory or the store, except for locks."""
+    if path.name.endswith(".lock"):
         return False
     return path.is_relative_to(product.state_dir) or path.is_relative_to(product.store_dir)
 

@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from tasks.base.config.load import load_cluster
 from tests.lab.lab import Lab
 from tests.lab.system import wait_until
 from tests.support.cli.cluster_cli import (
@@ -96,14 +95,11 @@ def test_no_member_is_stopped_if_this_machine_has_no_space_for_the_previous_data
     product, host = cluster.product, cluster.hosts[0]
     backup = product.run_ok("snapshot-backup").json["snapshot"]
     write_keys(host, "no-space", 1)
-    pid, scratch = (
-        host.exec("systemctl show -p MainPID --value etcd"),
-        load_cluster(product.file).cluster.pki.state_dir / "restore",
-    )
+    pid, scratch = host.exec("systemctl show -p MainPID --value etcd"), product.directory / "small"
     scratch.mkdir(mode=0o700, exist_ok=True)
     subprocess.run(["mount", "-t", "tmpfs", "-o", "mode=700,size=250m", "none", scratch], check=True)
     try:
-        (error,) = product.run("disaster-restore", "--snapshot", backup, *CONFIRM).errors
+        (error,) = product.run("disaster-restore", "--snapshot", backup, *CONFIRM, TMPDIR=str(scratch)).errors
     finally:
         subprocess.run(["umount", scratch], check=True)
     assert "is needed" in error["message"]

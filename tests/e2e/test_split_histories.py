@@ -6,6 +6,7 @@ The tests share the hosts, and each leaves a healthy cluster.
 import re
 import shlex
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import yaml
@@ -202,11 +203,13 @@ def test_data_that_this_machine_has_no_space_to_read_is_not_taken_for_damaged(cl
     hosts[0].exec(f"systemctl stop etcd; sed -i s/^HELD=.*/HELD=yes/ {STATE_FILE}")  # as an interrupted restore does
     lose_data(hosts[1])
     lose_data(hosts[2])
-    scratch = product.state_dir / "restore"
+    scratch = product.directory / "small"
     scratch.mkdir(exist_ok=True)
     run("mount", "-t", "tmpfs", "-o", "size=300M,mode=700", "tmpfs", scratch)  # enough for a snapshot, not for a log
     try:
-        failure = product.run_printed_command(check(cluster, "majority-without-data")["command"])
+        command = check(cluster, "majority-without-data")["command"]
+        with mock.patch.dict(product.environ, TMPDIR=str(scratch)):
+            failure = product.run_printed_command(command)
     finally:
         run("umount", scratch)
     assert "the data of etcd-01 may be the newest, and could not be read" in failure.output

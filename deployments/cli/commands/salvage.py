@@ -21,7 +21,7 @@ from tasks.base.output.blocks import Block, CommandLine, Headline, Notes, Table,
 from tasks.base.output.keys import KeyName
 from tasks.base.output.report import RenderOnly, Report, ReportPart
 from tasks.base.output.units import plural
-from tasks.data.cluster.data_dir_reader import DataDirReader, restore_scratch_dir
+from tasks.data.cluster.data_dir_reader import DataDirReader
 from tasks.data.kubernetes.keys import parse_kubernetes_key
 from tasks.data.snapshots.database.contents import SalvageVerdict
 from tasks.data.snapshots.database.unpacking import is_packed_file, unpack_snapshot_file
@@ -237,7 +237,7 @@ def run_salvage(source: str, snapshot: Path, *, cluster_name: str, as_json: bool
     _check_new_files(Path(source), snapshot, keys_path)
     cluster = load_cluster_with_secrets(cluster_name) if cluster_name else None
     release = cluster.release if cluster else load_default_release()
-    with _fetch_source(source, cluster, snapshot.parent) as local_source, _create_key_list(keys_path) as doubt_list:
+    with _fetch_source(source, cluster) as local_source, _create_key_list(keys_path) as doubt_list:
         salvage = salvage_database(local_source, snapshot, release, doubt_list.add)
     groups = doubt_list.list_groups()
     report = SalvageReport(
@@ -273,10 +273,10 @@ def _check_new_files(source: Path, *paths: Path) -> None:
 
 
 @contextmanager
-def _fetch_source(source: str, cluster: Cluster | None, target_dir: Path) -> Iterator[Path]:
+def _fetch_source(source: str, cluster: Cluster | None) -> Iterator[Path]:
     """The source on this machine, unpacked. A copy is removed when the block ends."""
     if is_packed_file(Path(source)):
-        with local_scratch_directory(target_dir) as scratch:
+        with local_scratch_directory() as scratch:
             yield unpack_snapshot_file(Path(source), scratch, cluster, keep_damaged=True)
         return
     name, colon, directory = source.partition(":")
@@ -284,7 +284,7 @@ def _fetch_source(source: str, cluster: Cluster | None, target_dir: Path) -> Ite
     if cluster is None or host is None:
         yield Path(source)
         return
-    with restore_scratch_dir(cluster) as scratch:
+    with local_scratch_directory() as scratch:
         listing, copy = DataDirReader(cluster, {}, scratch, "").copy(host, directory)
         for file in listing.files:
             os.utime(copy / "member" / file.path, (float(file.stamp),) * 2)

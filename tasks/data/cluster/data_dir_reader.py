@@ -6,7 +6,7 @@ that is damaged. The result has the entries that the member knew to be committed
 
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import cache, partial
@@ -14,7 +14,6 @@ from pathlib import Path
 
 from tasks.base.config.cluster import Cluster, Host
 from tasks.base.config.release import ReleaseSpec
-from tasks.base.local.state_dir import make_private_dir
 from tasks.base.messages import Message, Wording
 from tasks.base.output.progress import emit
 from tasks.base.output.units import format_size
@@ -402,14 +401,3 @@ def _explain_unused_log(log: MemberLog | None, replay_error: SnapshotError | Non
     if log.end == "damaged" or (log.damage and log.end == "intact") or not log.entries:
         return "damaged-log", "the write-ahead log is damaged"
     return "no-database", "it is not the one that the write-ahead log continues"
-
-
-def restore_scratch_dir(cluster: Cluster, needed: int = 0) -> AbstractContextManager[Path]:
-    """Private temporary directory for a fetched snapshot, which contains all secrets of the cluster in plain text.
-
-    Args:
-        needed: Bytes that must be free there.
-    """
-    directory = cluster.pki.state_dir / "restore"
-    make_private_dir(directory)
-    return local_scratch_directory(directory, needed=needed)

@@ -90,7 +90,7 @@ class Drill:
 
     Args:
         release: The source of etcd's programs; those of the snapshot's minor version are used.
-        scratch_parent: Directory with space for two copies of the database; None for the system's temporary directory.
+        scratch_parent: Directory with space for two copies of the database; None for $TMPDIR or /var/tmp.
     """
 
     _scratch_dir: Path

@@ -18,7 +18,7 @@ from tasks.base.config.cluster import Host
 from tasks.base.messages import Command, Message
 from tasks.base.output.progress import emit
 from tasks.base.overrides import Override
-from tasks.data.cluster.data_dir_reader import DataDirReader, restore_scratch_dir
+from tasks.data.cluster.data_dir_reader import DataDirReader
 from tasks.data.cluster.needs import check_any_store_accepts_objects
 from tasks.data.cluster.safety_snapshot import (
     not_stored_error,
@@ -31,7 +31,7 @@ from tasks.data.snapshots.capture.data_dir_copy import list_remote_data_dir
 from tasks.data.snapshots.capture.tasks import SavedSnapshot
 from tasks.data.snapshots.capture.upload import build_backup_request, open_upload_target
 from tasks.data.snapshots.format.manifest import SnapshotKind
-from tasks.data.snapshots.verify.temporary_member import MEMBER_DISK_OVERHEAD_BYTES
+from tasks.data.snapshots.verify.temporary_member import MEMBER_DISK_OVERHEAD_BYTES, local_scratch_directory
 from tasks.errors import EtcdFlowsError, InputError, PkiError, StoreError, raise_if_errors
 from tasks.health.advice.evidence import Evidence
 from tasks.machines.hosts.facts import DataDir, HostFacts
@@ -195,7 +195,7 @@ def check_previous_data_can_be_stored(restore: Restore, context: RunContext) -> 
             for first, *_ in group_equal_members(directories, restore.comparison)
         ]
         # All copies, and one more for the temporary member.
-        with restore_scratch_dir(cluster, sum(sizes) + max(sizes, default=0) + MEMBER_DISK_OVERHEAD_BYTES):
+        with local_scratch_directory(needed=sum(sizes) + max(sizes, default=0) + MEMBER_DISK_OVERHEAD_BYTES):
             pass
     except EtcdFlowsError as error:
         raise not_stored_error(error) from error
@@ -245,7 +245,7 @@ def store_source(restore: Restore, context: RunContext) -> None:
                 context.outcome.source_snapshot = source.unstored.store(request, target)
         elif source.unstored:
             kind: SnapshotKind = "safety" if source.unstored.has_whole_log else "imported"
-            with restore_scratch_dir(cluster) as scratch:
+            with local_scratch_directory() as scratch:
                 reader = DataDirReader(cluster, state.facts, scratch, reason, kubernetes_versions=versions)
                 context.outcome.source_snapshot = reader.store_as_snapshot(source.unstored, kind, superseded_by=number)
     except (StoreError, InputError, PkiError) as error:

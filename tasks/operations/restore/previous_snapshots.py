@@ -15,7 +15,7 @@ from typing import NamedTuple
 from tasks.base.config.cluster import Host
 from tasks.base.messages import NO_CLUSTER, Command, Message
 from tasks.base.output.progress import emit
-from tasks.data.cluster.data_dir_reader import DataDirCopy, DataDirReader, restore_scratch_dir
+from tasks.data.cluster.data_dir_reader import DataDirCopy, DataDirReader
 from tasks.data.cluster.state import ClusterState
 from tasks.data.copies.common_revision import CommonRevision
 from tasks.data.copies.containment import Containment, Purpose, contains
@@ -34,6 +34,7 @@ from tasks.data.copies.stored_copies import StoredCopies, list_stored_copies
 from tasks.data.kubernetes.api_server import find_api_servers
 from tasks.data.snapshots.capture.remote_database import read_remote_database_revision
 from tasks.data.snapshots.catalog import open_repository
+from tasks.data.snapshots.verify.temporary_member import local_scratch_directory
 from tasks.errors import EtcdFlowsError, InputError, SnapshotDamaged
 from tasks.machines.hosts.facts import DataDir
 from tasks.machines.hosts.static_pods import sort_kubernetes_versions
@@ -168,7 +169,7 @@ def store_previous_data_dirs(
         comparison: What was known before the members were stopped.
     """
     try:
-        with restore_scratch_dir(state.cluster) as scratch:
+        with local_scratch_directory() as scratch:
             return _PreviousDataRun(state, replacement, comparison, scratch).read_and_store(directories)
     except EtcdFlowsError as error:
         return ReadPreviousData(comparison, [error])

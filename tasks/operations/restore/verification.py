@@ -12,7 +12,6 @@ from tasks.base.messages import Command, Message
 from tasks.base.output.progress import emit
 from tasks.base.output.units import plural
 from tasks.base.run import task
-from tasks.data.cluster.data_dir_reader import restore_scratch_dir
 from tasks.data.cluster.hashes import (
     HashesByMember,
     build_deep_check_command,
@@ -24,6 +23,7 @@ from tasks.data.snapshots.capture.remote_database import read_remote_database_re
 from tasks.data.snapshots.verify.temporary_member import (
     MEMBER_DISK_OVERHEAD_BYTES,
     TemporaryMemberFailed,
+    local_scratch_directory,
     serve_snapshot_temporarily,
 )
 from tasks.errors import CommandFailed, HealthCheckFailed, Refused, SnapshotDamaged, SnapshotError
@@ -56,7 +56,7 @@ def run_trial_start(restore: Restore, context: RunContext) -> None:
     # Meanwhile, etcdutl writes the log of each member here, which must not fail for lack of space.
     needed = (0 if has_started else data.bytes) + MEMBER_DISK_OVERHEAD_BYTES * (1 + len(cluster.hosts))
     try:
-        with restore_scratch_dir(cluster, needed) as scratch:
+        with local_scratch_directory(needed=needed) as scratch:
             database, binaries = restore.excerpt if has_started else restore.file, fetch_worker_tools(cluster)
             # If the file has a checksum, it was compared or written here.
             with serve_snapshot_temporarily(database, binaries, scratch, skip_hash_check=True, excerpt=restore.excerpt):

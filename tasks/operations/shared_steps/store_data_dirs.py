@@ -6,11 +6,12 @@ from dataclasses import dataclass, replace
 from tasks.base.messages import Message, Options, Wording
 from tasks.base.output.progress import emit
 from tasks.base.overrides import Override
-from tasks.data.cluster.data_dir_reader import DataDirReader, restore_scratch_dir
+from tasks.data.cluster.data_dir_reader import DataDirReader
 from tasks.data.cluster.safety_snapshot import warn_if_not_required
 from tasks.data.cluster.state import ClusterState
 from tasks.data.copies.missing_data import build_key_comparison_command
 from tasks.data.copies.old_directories import store_rebuilt_member
+from tasks.data.snapshots.verify.temporary_member import local_scratch_directory
 from tasks.errors import EtcdFlowsError, InputError, Refused, SnapshotDamaged
 from tasks.machines.plans.model import PhaseNeed, PlainAction, RunContext, Step, StoredDataDir
 from tasks.machines.plans.phases import ClusterPhase, report_step
@@ -72,7 +73,7 @@ def _store_data_dir(
     cluster = state.cluster
     location = f"{host_name}:{path}"
     try:
-        with restore_scratch_dir(cluster) as scratch_dir:
+        with local_scratch_directory() as scratch_dir:
             reader = DataDirReader(cluster, state.facts, scratch_dir, f"data that is no longer in use, from {location}")
             stored = store(state, reader, host_name, path)
     except EtcdFlowsError as error:

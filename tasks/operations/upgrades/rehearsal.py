@@ -16,7 +16,6 @@ import contextlib
 import hashlib
 import shlex
 import socket
-import tempfile
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -24,6 +23,7 @@ from pathlib import Path
 
 from tasks.base.config.cluster import Cluster, DrillHost, Host
 from tasks.base.config.etcd import admin_common_names
+from tasks.base.local.scratch import get_scratch_parent
 from tasks.base.messages import Message, Wording
 from tasks.data.snapshots.capture.data_dir_copy import DataDirListing, list_remote_data_dir
 from tasks.data.snapshots.capture.member import open_snapshot_capture
@@ -108,7 +108,7 @@ def rehearse_upgrade(
     started, sources = time.monotonic(), find_reachable_members(cluster)
     for version in versions:
         render_etcd_env(cluster.with_version(version), cluster.hosts[0])
-    local_machine = DrillHost(_as_local_host(cluster.hosts[0]), tempfile.gettempdir())
+    local_machine = DrillHost(_as_local_host(cluster.hosts[0]), str(get_scratch_parent()))
     try:
         with _open_member_copies(cluster, facts, versions, drill_host or local_machine) as sandbox:
             rehearsal = _upgrade_copies(sandbox, versions)

@@ -11,17 +11,12 @@ import os
 import tempfile
 import threading
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import IO
 
+from tasks.base.local.scratch import get_scratch_parent
 from tasks.errors import SnapshotError
 
 _READ_BYTES = 1 << 20
-
-
-def get_spool_directory() -> Path:
-    """Return the directory for the temporary files of a backup, which may be as large as the database."""
-    return Path(os.environ.get("TMPDIR") or "/var/tmp")  # noqa: S108 - /tmp is often in memory
 
 
 class SpoolFile:
@@ -40,7 +35,7 @@ class SpoolFile:
         Raises:
             SnapshotError: The disk is full or broken.
         """
-        directory = get_spool_directory()
+        directory = get_scratch_parent()
         try:
             if self._file is None:
                 self._file = tempfile.TemporaryFile(dir=directory, buffering=0)  # noqa: SIM115 - closed by close()

@@ -302,7 +302,7 @@ def check_local_disk_space(directory: Path, needed_bytes: int) -> None:
             f"{directory} on this machine has {format_size(free)} free, {format_size(needed_bytes)} is needed",
             state="nothing was written there",
             remedy=Message(
-                "free up disk space there, or choose a directory on another disk (with ",
+                "free up disk space there, or choose a directory on another disk (with TMPDIR, or with ",
                 Options("--scratch"),
                 ", if the command has that option)",
             ),

@@ -51,14 +51,13 @@ class _Attempt:
 
 @contextmanager
 def replay_if_better(
-    original: Reading, received: Path | None, log: MemberLog, release: ReleaseSpec, directory: Path
+    original: Reading, received: Path | None, log: MemberLog, release: ReleaseSpec
 ) -> Iterator[ReplayOutcome]:
     """Replay the log in the way that gives back the most.
 
     Args:
         received: A database from the leader that etcd has not renamed to ``db``, if there is one.
         release: The source of etcd, which is only fetched if there is something to replay.
-        directory: The directory in which a scratch directory is created until the block ends.
 
     Yields:
         The outcome, which can be used until the block ends.
@@ -70,7 +69,7 @@ def replay_if_better(
     failures = list[str]()
     for attempt in _list_attempts(original, received, log):
         tools = _fetch_etcd(release, original, log)
-        with local_scratch_directory(directory) as scratch, ExitStack() as stack:
+        with local_scratch_directory() as scratch, ExitStack() as stack:
             try:
                 database = _run_attempt(attempt, tools, scratch)
             except (TemporaryMemberFailed, SnapshotDamaged) as error:

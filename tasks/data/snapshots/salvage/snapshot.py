@@ -50,7 +50,7 @@ def salvage_database(
         log, outcome = None, ReplayOutcome(None, [])
         if any(path.suffix == ".wal" for path in paths):
             log = read_member_log(paths)
-            outcome = stack.enter_context(replay_if_better(original, received, log, release, target.parent))
+            outcome = stack.enter_context(replay_if_better(original, received, log, release))
         elif paths:
             outcome = ReplayOutcome(None, ["the data directory has no write-ahead log"])
         evidence = SalvageEvidence(original, log, outcome.replayed)

@@ -30,6 +30,7 @@ from typing import NamedTuple
 from pydantic_core import from_json
 
 from tasks.base.local.file_locks import hold_lock_file, try_lock
+from tasks.base.local.scratch import get_scratch_parent
 from tasks.base.messages import Message, Options
 from tasks.base.output.progress import PROGRESS_INTERVAL_SECONDS, report_if_slow
 from tasks.base.polling import poll_for
@@ -57,13 +58,13 @@ def local_scratch_directory(parent: Path | None = None, *, needed: int = 0) -> I
     """Create a private directory (0700), which is removed when the block ends.
 
     Args:
-        parent: The parent directory; None for the system's temporary directory.
+        parent: The parent directory; None for :func:`get_scratch_parent`.
         needed: Bytes that must be free there.
 
     Raises:
         SnapshotError: The directory can't be created, or there is not enough disk space.
     """
-    parent_dir = parent or Path(tempfile.gettempdir())
+    parent_dir = parent or get_scratch_parent()
     try:
         parent_dir.mkdir(parents=True, exist_ok=True)
         remove_abandoned_scratch_dirs(parent_dir)
@@ -71,7 +72,7 @@ def local_scratch_directory(parent: Path | None = None, *, needed: int = 0) -> I
     except OSError as error:
         raise SnapshotError(
             f"no directory can be created in {parent_dir}: {error.strerror or error}",
-            remedy=Message("use another one (", Options("--scratch"), " or TMPDIR)"),
+            remedy=Message("set TMPDIR to another directory, or ", Options("--scratch"), " if the command has it"),
         ) from error
     try:
         with hold_lock_file(scratch_dir / ".lock"):
