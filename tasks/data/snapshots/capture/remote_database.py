@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, override
 
+from tasks.base.local.scratch import get_scratch_parent
 from tasks.base.untrusted_input import translate_parse_errors
 from tasks.data.snapshots.database.bolt_file import META_PAGES_BYTES, BoltFile, BoltPage
 from tasks.data.snapshots.segments.files import parse_record_revision
@@ -41,7 +42,8 @@ def open_remote_database(shell: Shell, database: str) -> Iterator[BoltFile]:
     output = TransferRetryPolicy().run(lambda: shell.run(script, what=f"reading {database}"))
     size, _, start = output.stdout.partition(b"\n")
     try:
-        with tempfile.TemporaryFile(buffering=0) as sparse_copy:  # without a name, since a page may have secrets
+        # Without a name, since a page may have secrets.
+        with tempfile.TemporaryFile(dir=get_scratch_parent(), buffering=0) as sparse_copy:
             with translate_parse_errors(shell.host.name):
                 sparse_copy.write(start)
                 sparse_copy.truncate(int(size))
@@ -49,7 +51,7 @@ def open_remote_database(shell: Shell, database: str) -> Iterator[BoltFile]:
                 yield file
     except OSError as error:
         raise SnapshotError(
-            f"{database} can't be read into {tempfile.gettempdir()} on this machine: {error.strerror}",
+            f"{database} can't be read into {get_scratch_parent()} on this machine: {error.strerror}",
             host=shell.host.name,
             remedy="free up disk space there, then run again",
         ) from error
