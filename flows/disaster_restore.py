@@ -25,10 +25,10 @@ from flows.runtime.approval_model import ApprovalRequest
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.base.config.cluster import Cluster
 from tasks.data.cluster.authority import recover_ca
-from tasks.data.cluster.data_dir_reader import restore_scratch_dir
 from tasks.data.cluster.inspect import inspect_cluster
 from tasks.data.cluster.locking import cluster_lock
 from tasks.data.cluster.needs import check_needs
+from tasks.data.snapshots.verify.temporary_member import local_scratch_directory
 from tasks.machines.plans.executor import stop_with_state, warn_and_continue
 from tasks.machines.plans.model import Plan, Stage, make_plan
 from tasks.machines.plans.render import publish_plan
@@ -76,7 +76,7 @@ def disaster_restore(cluster: Cluster, options: DisasterRestore) -> RestoreRepor
         check_repeated_id(state, request.choice, repeat_command)
     check_restore_allowed(state, request)
 
-    with restore_scratch_dir(cluster) as scratch:
+    with local_scratch_directory() as scratch:
         source = fetch_restore_source(state, request, scratch)
         recover_ca(state.cluster, state.facts, request.choice.store)  # on a machine that lacks it
         if may_be_skipped and (timeline := find_completed_restore(state, request.choice, source, repeat_command)):

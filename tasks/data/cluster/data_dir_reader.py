@@ -6,7 +6,7 @@ that is damaged. The result has the entries that the member knew to be committed
 
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import cache, partial
@@ -401,8 +401,3 @@ def _explain_unused_log(log: MemberLog | None, replay_error: SnapshotError | Non
     if log.end == "damaged" or (log.damage and log.end == "intact") or not log.entries:
         return "damaged-log", "the write-ahead log is damaged"
     return "no-database", "it is not the one that the write-ahead log continues"
-
-
-def restore_scratch_dir(_cluster: Cluster) -> AbstractContextManager[Path]:
-    """The same as :func:`local_scratch_directory`."""
-    return local_scratch_directory()

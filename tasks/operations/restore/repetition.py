@@ -13,11 +13,11 @@ from tasks.base.output.progress import emit
 from tasks.base.output.units import format_time
 from tasks.base.run import task
 from tasks.base.untrusted_input import to_printable_text
-from tasks.data.cluster.data_dir_reader import restore_scratch_dir
 from tasks.data.cluster.faults import usable_timelines
 from tasks.data.cluster.state import ClusterState
 from tasks.data.snapshots.database.contents import DatabaseContents
 from tasks.data.snapshots.format.manifest import is_name_of_snapshot
+from tasks.data.snapshots.verify.temporary_member import local_scratch_directory
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.health.advice.diagnoses import diagnose
 from tasks.health.advice.evidence import Evidence
@@ -67,7 +67,7 @@ def _is_created_as_requested(state: ClusterState, timeline: Timeline, owner: Clu
         return True
     if not choice.file and not choice.is_point_in_time:
         return _is_id_of(choice.snapshot, timeline.source)
-    with restore_scratch_dir(state.cluster) as scratch:
+    with local_scratch_directory() as scratch:
         source = fetch_source_of(owner, request, scratch)
     return find_timeline_restored_from(state, source) is not None
 
