@@ -17,7 +17,6 @@ from tasks.base.local.scratch import get_scratch_parent
 from tasks.errors import SnapshotError
 
 _READ_BYTES = 1 << 20
-get_spool_directory = get_scratch_parent
 
 
 class SpoolFile:
