@@ -1,11 +1,13 @@
 """``etcd-flows client-certificate``: a certificate for an application, with the settings that it needs."""
 
+import secrets
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
 import click
+from cryptography import x509
 
 from deployments.cli.cluster_files import work_on_cluster
 from deployments.cli.command_builder import (
@@ -22,16 +24,18 @@ from tasks.base.config.load import load_cluster
 from tasks.base.local.invoking_user import as_invoking_user
 from tasks.base.messages import Command, Message
 from tasks.base.output.blocks import Block, CommandLine, Headline, Text, Verbatim
+from tasks.base.output.progress import emit
 from tasks.base.output.report import RenderOnly, Report
 from tasks.data.clients.issued_certificates import (
     DEFAULT_CERTIFICATE_DAYS,
     Application,
+    CertificateRecord,
     describe_issued_certificate,
     read_issued_certificates,
     record_certificate,
 )
 from tasks.errors import InputError, raise_if_errors
-from tasks.machines.pki.application_files import write_application_files
+from tasks.machines.pki.application_files import read_application_certificate, write_application_files
 from tasks.machines.pki.authority import load_ca
 from tasks.machines.pki.certificates import CertificateSpec, format_utc_minute, parse_pem_certificates
 from tasks.machines.pki.rotation_files import list_cluster_cas
@@ -119,6 +123,7 @@ class DismissedCertificateReport(Report):
     """The name of the certificate."""
     not_after: str
     """End of the certificate, ISO 8601."""
+    has_others: RenderOnly[bool]  # whether another certificate with this name is still in use
 
     def render(self) -> Iterator[Block]:
         """Yield what was done, and what was not."""
@@ -127,6 +132,8 @@ class DismissedCertificateReport(Report):
         yield Text(
             f"It is not revoked: its end is still {end}. To take a client's access away, remove it from `clients`."
         )
+        if self.has_others:
+            yield Text("Other certificates with this name, which expire later, are still reported.")
 
 
 ClientCertificateReports = ClientCertificateReport | DismissedCertificateReport
@@ -161,7 +168,11 @@ ClientCertificateReports = ClientCertificateReport | DismissedCertificateReport
     default=".",
     help="Where the files are written; default: here.",
 )
-@click.option("--dismiss", is_flag=True, help="Issue nothing, but end the warnings about a certificate that is unused.")
+@click.option(
+    "--dismiss",
+    is_flag=True,
+    help="Issue nothing, but end the warnings about an unused certificate; of several, the one that expires first.",
+)
 @json_option
 def run_client_certificate(
     cluster_name: str, name: str, target: Application, days: int, directory: Path, *, dismiss: bool, as_json: bool
@@ -169,8 +180,8 @@ def run_client_certificate(
     """Issue a client certificate for an application.
 
     Writes NAME.crt, NAME.key and ca.crt, and prints the settings that the application needs. To renew the
-    certificate, run this again; other files with these names are never replaced. check-cluster warns 30 days before
-    the last certificate with this NAME expires. NAME is also the application's name in the cluster file's `clients`.
+    certificate, run this again with the same directory; other files with these names are never replaced. check-cluster
+    warns 30 days before it expires. NAME is also the application's name in the cluster file's `clients`.
     """
     cluster = work_on_cluster(load_cluster(cluster_name).cluster)
     check_cluster_supports(cluster, "setup", "client-certificate")
@@ -194,13 +205,15 @@ def run_client_certificate(
 
 def _dismiss_certificate(cluster: Cluster, name: str) -> DismissedCertificateReport:
     known = read_issued_certificates(cluster)
-    record = known.records.get(name)
+    records = [record for record in known.in_use if record.name == name]
+    record = next((record for record in (*records, *known.records.values()) if record.name == name), None)
     if record is None:
         raise_if_errors(known.errors)
-        names = ", ".join(record.name for record in known.in_use) or "none"
+        names = ", ".join(known.first_in_use) or "none"
         raise InputError(f"no certificate with the name {name!r} is recorded", remedy=f"name one of these: {names}")
     record_certificate(cluster, record.model_copy(update={"dismissed": True}), known)
-    return DismissedCertificateReport(dismissed=name, not_after=record.expiry.isoformat(timespec="seconds"))
+    end = record.expiry.isoformat(timespec="seconds")
+    return DismissedCertificateReport(dismissed=name, not_after=end, has_others=len(records) > 1)
 
 
 def _issue_certificate(
@@ -225,7 +238,20 @@ def _issue_certificate(
     # etcd's gateway for HTTP clients, such as Patroni, refuses certificates with a common name if there are etcd users.
     common_name = "" if target == "patroni" else name
     issued = authority.issue(CertificateSpec(name, common_name, name, ("client",), (), cluster.pki.key_type, days), now)
+    replaced = read_application_certificate(directory, name)
     files = write_application_files(directory, name, issued, authority, list_cluster_cas(cluster.pki, authority))
     record = describe_issued_certificate(name, target, days, parse_pem_certificates(issued.cert_pem)[0], authority.cert)
-    record_certificate(cluster, record, read_issued_certificates(cluster))
+    _record_in_series(cluster, record, replaced)
     return files
+
+
+def _record_in_series(cluster: Cluster, record: CertificateRecord, replaced: x509.Certificate | None) -> None:
+    """Record a certificate as the renewal of the one whose file it has replaced, or else as an additional one."""
+    known = read_issued_certificates(cluster)
+    series = known.find_series(record.name, replaced)
+    if series is None:
+        series = secrets.token_hex(8)
+        if (other := known.first_in_use.get(record.name)) and other.not_after <= record.not_after:
+            text = f"another certificate of {record.name} expires on {other.expiry:%Y-%m-%d}; if this one replaces it: "
+            emit("warning", Message(text, other.build_dismissal_command(cluster)))
+    record_certificate(cluster, record.model_copy(update={"series": series}), known)

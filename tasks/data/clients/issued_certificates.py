@@ -1,9 +1,12 @@
 """The record of the certificates that were issued to applications, which no flow can renew.
 
-Only the last record of each name counts: a certificate replaces the earlier ones with its name. Records are in all
-stores, where every worker finds them, also after the loss of all hosts; and in the state directory, for a cluster
-without a store. They are not signed: a colleague's machine may issue a certificate without being trusted for backups,
-and whoever can forge a record can also delete one. So they decide only what is reported, never who gets access.
+A certificate and its renewals are a series, of which only the last record counts. A name can have several, one for each
+machine of an application: only a certificate that has replaced the file of another one is its renewal.
+
+Records are in all stores, where every worker finds them, also after the loss of all hosts; and in the state directory,
+for a cluster without a store. They are not signed: a colleague's machine may issue a certificate without being trusted
+for backups, and whoever can forge a record can also delete one. So they decide only what is reported, never who gets
+access.
 """
 
 import hashlib
@@ -52,6 +55,12 @@ class CertificateRecord(BaseModel):
     ca_sha256: str
     recorded_at: _Time = 0
     dismissed: bool = False
+    series: _Name = ""
+
+    @property
+    def series_key(self) -> str:
+        """What all records of its series have in common. It is a hash, since a name can have any characters."""
+        return hashlib.sha256("/".join(filter(None, (self.name, self.series))).encode()).hexdigest()[:16]
 
     @property
     def expiry(self) -> datetime:
@@ -67,7 +76,7 @@ class CertificateRecord(BaseModel):
         return Command("client-certificate", self.name, *application, *days, cluster=cluster)
 
     def build_dismissal_command(self, cluster: Cluster) -> Command:
-        """The command that ends the warnings about it."""
+        """The command that ends the warnings about the first certificate with its name that expires."""
         return Command("client-certificate", self.name, "--dismiss", cluster=cluster)
 
 
@@ -86,7 +95,7 @@ def describe_issued_certificate(
 
 
 class IssuedCertificates(NamedTuple):
-    """The last record of each name, and the errors of the places that could not be read completely."""
+    """The last record of each series by its key, and the errors of the places that could not be read completely."""
 
     records: dict[str, CertificateRecord]
     errors: list[EtcdFlowsError]
@@ -97,6 +106,20 @@ class IssuedCertificates(NamedTuple):
         """Those that were not dismissed, the first to expire first."""
         records = (record for record in self.records.values() if not record.dismissed)
         return sorted(records, key=lambda record: (record.not_after, record.name))
+
+    @property
+    def first_in_use(self) -> dict[str, CertificateRecord]:
+        """By name, the certificate in use that expires first."""
+        records = dict[str, CertificateRecord]()
+        for record in self.in_use:
+            records.setdefault(record.name, record)
+        return records
+
+    def find_series(self, name: str, replaced: x509.Certificate | None) -> str | None:
+        """Return the series that a new certificate continues if it replaces this one; None if there is none."""
+        expiry = replaced.not_valid_after_utc if replaced else None
+        records = sorted(self.records.values(), key=lambda record: record.dismissed)
+        return next((record.series for record in records if (record.name, record.expiry) == (name, expiry)), None)
 
 
 def read_issued_certificates(cluster: Cluster, skipped_stores: Collection[str] = ()) -> IssuedCertificates:
@@ -116,17 +139,17 @@ def read_issued_certificates(cluster: Cluster, skipped_stores: Collection[str] =
             records.append(_parse_record(content, where))
         except EtcdFlowsError as error:
             errors.append(error)
-    last_records = {record.name: record for record in sorted(records, key=_record_key)}
+    last_records = {record.series_key: record for record in sorted(records, key=_record_key)}
     return IssuedCertificates(last_records, errors, is_complete=not errors and not skipped_stores)
 
 
 def record_certificate(cluster: Cluster, record: CertificateRecord, known: IssuedCertificates) -> None:
-    """Make a record the last one of its name. Stores also get those that they lack; one that fails gets a warning.
+    """Make a record the last one of its series. Stores also get those that they lack; one that fails gets a warning.
 
     Raises:
         PkiError: The state directory can't be written.
     """
-    previous = known.records.get(record.name)
+    previous = known.records.get(record.series_key)
     if previous and previous == record.model_copy(update={"recorded_at": previous.recorded_at}):
         record = previous
     else:  # later than the previous one, even if that machine's clock was ahead
@@ -134,10 +157,10 @@ def record_certificate(cluster: Cluster, record: CertificateRecord, known: Issue
         record = record.model_copy(update={"recorded_at": recorded_at})
     state_dir.ensure_state_dir(cluster.pki.state_dir)
     state_dir.make_private_dir(_local_folder(cluster))
-    state_dir.write_file_atomically(_local_folder(cluster) / f"{_hash(record.name)}.json", _encode(record), 0o600)
+    state_dir.write_file_atomically(_local_folder(cluster) / f"{record.series_key}.json", _encode(record), 0o600)
     with _open_stores(cluster) as stores:
         _, errors = run_on_stores(
-            stores, partial(_add_missing_records, {**known.records, record.name: record}.values())
+            stores, partial(_add_missing_records, {**known.records, record.series_key: record}.values())
         )
     for error in errors.values():
         consequence = f". Other machines may not know about {record.name}: run this again when the store works"
@@ -156,7 +179,7 @@ def _add_missing_records(records: Iterable[CertificateRecord], store: SnapshotSt
 
 
 def _read_last_records(store: SnapshotStore) -> dict[str, bytes]:
-    """The content of each name's last record, by its place for a message."""
+    """The content of each series' last record, by its place for a message."""
     last_keys = {entry.key.rpartition("/")[0]: entry.key for entry in store.list(f"{_FOLDER}/")}
     return {
         f"{key} in store {store.name}": read_confirmed(store, key, is_intact=_is_record) for key in last_keys.values()
@@ -182,12 +205,7 @@ def _encode(record: CertificateRecord) -> bytes:
 
 
 def _record_key(record: CertificateRecord) -> str:
-    return f"{_FOLDER}/{_hash(record.name)}/{record.recorded_at:011d}.json"
-
-
-def _hash(name: str) -> str:
-    """A name can have characters that no key can."""
-    return hashlib.sha256(name.encode()).hexdigest()[:16]
+    return f"{_FOLDER}/{record.series_key}/{record.recorded_at:011d}.json"
 
 
 def _local_folder(cluster: Cluster) -> Path:

@@ -73,8 +73,9 @@ def describe_locked_out_certificates(
     cluster: Cluster, changes: UserChanges, certificates: IssuedCertificates
 ) -> Iterator[Wording]:
     """Yield which known certificates lose access when authentication is enabled, and which ones are unknown. Pure."""
-    for record in certificates.in_use:
-        if record.application == "monitoring" or record.expiry < datetime.now(UTC):
+    valid_records = (record for record in certificates.in_use if record.expiry >= datetime.now(UTC))
+    for record in {(record.name, record.common_name): record for record in valid_records}.values():
+        if record.application == "monitoring":
             continue
         user = changes.declared.get(record.name)
         if not record.common_name and user and user.read_password:

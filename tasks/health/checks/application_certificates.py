@@ -44,7 +44,8 @@ def _expiry_finding(cluster: Cluster, record: CertificateRecord) -> Finding:
     error_days = min(CERTIFICATE_ERROR_DAYS, record.days / 3)
     limits = ExpiryLimits(timedelta(days=CERTIFICATE_WARNING_DAYS), timedelta(days=error_days))
     remedy = Message(
-        "renew it, and give the application the new files; or, if it is no longer in use, run ",
+        "renew it in the directory that has its files, and give the application the new ones; or, if it was replaced "
+        "or is no longer in use, run ",
         record.build_dismissal_command(cluster).in_backticks,
     )
     finding = limits.judge(f"the certificate of {record.name}", record.expiry, remedy)

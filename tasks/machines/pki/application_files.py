@@ -60,6 +60,12 @@ def write_application_files(
     return ca, cert, key
 
 
+@as_invoking_user()
+def read_application_certificate(directory: Path, name: str) -> x509.Certificate | None:
+    """Return the certificate that :func:`write_application_files` would replace; None if there is none."""
+    return next(iter(_parse_only_certificates(read_replaceable_file(directory / f"{name}.crt") or b"")), None)
+
+
 def _find_unused_path(stem: Path) -> Path:
     path, number = Path(f"{stem}-keys"), 1
     while path.exists():

@@ -16,7 +16,7 @@ def list_application_notes(cluster: Cluster, rotation: CaRotation, stage: str) -
         yield Message("an application may be missing here: ", error.message)
     if stage == "trust":
         if certificates.in_use:
-            yield f"these applications need the new ca.crt: {', '.join(record.name for record in certificates.in_use)}"
+            yield f"these applications need the new ca.crt: {', '.join(certificates.first_in_use)}"
         return
     consequence = "will be refused" if stage == "retire" else "needs a new one after this stage"
     for record in certificates.in_use:

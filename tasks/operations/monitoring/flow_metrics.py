@@ -263,7 +263,7 @@ def application_cert_metrics(cluster: Cluster, certificates: IssuedCertificates)
             record.not_after,
             (("application", record.name), ("renewal", str(record.build_renewal_command(cluster.name)))),
         )
-        for record in certificates.in_use
+        for record in certificates.first_in_use.values()
     )
     return MetricUpdate("application", "", tuple(samples), replaces_all=certificates.is_complete)
 

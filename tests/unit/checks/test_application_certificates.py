@@ -52,7 +52,7 @@ def test_another_machine_reports_the_end(days_left: float, days: int, level: str
     assert list_levels(load_worker(tmp_path)) == [level]
 
 
-def test_only_the_last_record_of_a_name_counts(tmp_path: Path) -> None:
+def test_only_the_last_record_of_a_series_counts(tmp_path: Path) -> None:
     worker, colleague = load_worker(tmp_path), load_worker(tmp_path, "colleague")
     levels, metrics = [], [""]
     for cluster, days_left, dismissed in ((worker, 2, False), (colleague, 365, False), (colleague, 365, True)):

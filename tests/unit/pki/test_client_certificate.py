@@ -8,8 +8,11 @@ import pytest
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from tasks.base.config.load import load_cluster
+from tasks.data.clients.issued_certificates import read_issued_certificates
 from tasks.machines.pki.authority import create_ca
 from tasks.machines.pki.client import ensure_client_certificate
+from tasks.operations.monitoring.flow_metrics import application_cert_metrics
 from tests.support.cli.outputs import invoke
 from tests.support.pki.factory import make_pki
 
@@ -53,6 +56,24 @@ def test_a_certificate_is_issued_and_the_clients_settings_are_printed(
     assert list(usage) == [ExtendedKeyUsageOID.CLIENT_AUTH]
     assert (cert.not_valid_after_utc - datetime.now(UTC)).days in (29, 30)
     assert (keys / "app.key").stat().st_mode & 0o777 == 0o600
+
+
+def test_only_a_renewal_in_its_directory_or_a_dismissal_ends_the_record_of_a_certificate(cluster_file: Path) -> None:
+    create_ca(make_pki(cluster_file.parent / "state"), "prod-a", datetime.now(UTC))
+    cluster, other_directory = load_cluster(cluster_file).cluster, str(cluster_file.parent / "other")
+    for words, days_in_use in (
+        (("--days", "10"), [10]),
+        (("--days", "40", "--dir", other_directory), [10, 40]),
+        (("--days", "20"), [20, 40]),
+        (("--dismiss",), [40]),
+        (("--dismiss",), []),
+        (("--dismiss",), []),
+    ):
+        assert issue(cluster_file, "app", *words).exit_code == 0
+        certificates = read_issued_certificates(cluster)
+        assert [record.days for record in certificates.in_use] == days_in_use
+        samples = application_cert_metrics(cluster, certificates).samples
+        assert [sample.value for sample in samples] == [record.not_after for record in certificates.in_use[:1]]
 
 
 def test_the_key_of_root_gives_access_despite_authentication(cluster_file: Path) -> None:
