@@ -177,7 +177,8 @@ def _events_page() -> str:
         as_markdown_rows(("fault", "first message", "last message"), incidents),
         f"## The automations\n\nTheir names start with `{OURS.strip()}`. There is one `backup missed` for each cluster "
         "whose backups have a schedule, and one `no worker` for each work pool; each has a second automation for its "
-        "end. Each receiver has a copy of the others that send a message.",
+        "end. Each receiver has a copy of the others that send a message; those of `incident opened` and "
+        "`incident resolved` act only if a run can't address the receivers, as with an invalid cluster file.",
         as_markdown_rows(
             ("automation", "reacts to", "message"),
             [

@@ -25,7 +25,7 @@ STABLE_COMMANDS = frozenset(
         *("status", "check-cluster", "logs", "test-receivers", "locks"),
         *("snapshot-backup", "continuous-backup", "verify-snapshots", "prune-snapshots", "restore-drill", "snapshots"),
         *("disaster-restore", "prune-data-dirs", "restores"),
-        *("service", "serve", "deploy", "trigger"),
+        *("service", "serve", "deploy", "trigger", "approve"),
         *("demo", "schema", "completion", "version"),
     }
 )

@@ -131,7 +131,7 @@ main.add_section(
 )
 main.add_section("Back up", *build_flow_commands("Back up"), snapshots)
 main.add_section("Restore", *build_flow_commands("Restore"), LazyCommand("history"), LazyCommand("salvage"), restores)
-main.add_section("UI and API", service, LazyCommand("serve"), LazyCommand("deploy"), LazyCommand("trigger"))
+main.add_section("UI and API", service, *map(LazyCommand, ("serve", "deploy", "trigger", "approve")))
 main.add_section("Other", LazyCommand("demo"), LazyCommand("schema"), completion, version)
 
 

@@ -1,8 +1,8 @@
 """Prefect automations: notifications, and the end of runs whose worker was lost.
 
-Flows decide what is worth a message (:mod:`tasks.base.output.incidents`), and two automations deliver that. The others
-are for faults during which no code of ours runs: a crash, a work pool without a worker, or no backup for too long.
-:mod:`deployments.server.notifications` registers them, with their receivers.
+Runs send their own messages to the receivers (:mod:`tasks.base.notifications.delivery`); two automations pass them on
+to the block of ``--notify``. The others are for faults during which no code of ours runs: a crash, a work pool without
+a worker, or no backup for too long. :mod:`deployments.server.notifications` registers them, with their receivers.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -20,7 +20,7 @@ from flows.declarations.options import DEPLOYMENT_TAG
 from flows.runtime.prefect.crashes import CRASH_KIND, FREQUENT_FLOWS, LOST_WORKER_MESSAGE, REPEATED_CRASH_AUTOMATION
 from flows.runtime.prefect.recorders import FIRST_RECORDER_TAG, RECORDER_SILENCE, SUPERSEDED_STATE
 from flows.runtime.prefect.schedules import SKIPPED_STATE
-from flows.runtime.prefect.suspend import NOT_APPROVED_PREFIX
+from flows.runtime.prefect.suspend import NOT_APPROVED_PREFIX, REJECTED_STATE
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import NO_CLUSTER, Command
 from tasks.base.output.incidents import REMINDER_INTERVAL
@@ -32,6 +32,7 @@ AUTOMATION_PREFIX = "etcd-flows: "
 
 ResourceLabels = dict[str, str | list[str]]
 _RUNS: ResourceLabels = {"prefect.resource.id": "prefect.flow-run.*"}
+_UNAPPROVED_RUNS: ResourceLabels = {**_RUNS, "prefect.resource.name": f"{NOT_APPROVED_PREFIX}*"}
 _CLUSTERS: ResourceLabels = {"prefect.resource.id": "etcd-flows.cluster.*"}
 
 
@@ -55,6 +56,7 @@ class AutomationSpec:
         about: What the notification is about. With the subject, it identifies an incident in PagerDuty or Opsgenie.
         ends: For a notification about the end of a fault, the subject of the one about its start.
         is_critical: Whether receivers with ``severity: critical`` get it, too.
+        about_cluster: The cluster that it is about, for a webhook; empty if it is about no single one.
         cluster: Name of the cluster file that it is for; empty if it is for all.
         pool: Likewise, the work pool.
     """
@@ -67,6 +69,7 @@ class AutomationSpec:
     about: str = ""
     ends: str = ""
     is_critical: bool = False
+    about_cluster: str = ""
     cluster: str = ""
     pool: str = ""
 
@@ -109,6 +112,7 @@ def _build_state_change(state: StateType, name: str, message: str, *, force: boo
 
 
 _RUN_CLUSTER = "{{ flow_run.parameters['cluster'] }}"
+_EVENT_CLUSTER = "{{ event.resource.name }}"
 _CHECK_OF_RUN = Command("check-cluster", cluster="{{flow_run.parameters.cluster}}")
 _CRASH_BODY = (
     "{{ flow_run.parameters['cluster'] }}: {{ flow.name }} has crashed on worker "
@@ -116,19 +120,13 @@ _CRASH_BODY = (
     "What to do: read the log of run {{ flow_run.id }}; if it could not start, first check the free space in that "
     f"worker's temporary directory. Then run: {_CHECK_OF_RUN!s}"
 )
-#: These are for runs that wait for approval. Prefect's server ends them at their deadline, with its own messages.
+#: These are for runs that wait for approval. One that fails under this name was ended by Prefect at its deadline.
 APPROVAL_AUTOMATIONS = (
     AutomationSpec(
         f"{AUTOMATION_PREFIX}approval timed out",
         _build_trigger(
             {"prefect.flow-run.Failed"},
-            {
-                **_RUNS,
-                "prefect.state-message": [
-                    "The flow was paused and never resumed.",
-                    "The flow was resuming and never resumed.",
-                ],
-            },
+            _UNAPPROVED_RUNS,
             [_DEPLOYMENT_TAG_LABELS],
         ),
         (
@@ -143,25 +141,26 @@ APPROVAL_AUTOMATIONS = (
         "An approval timed out",
         "{{ flow_run.name }} (run {{ flow_run.id }}): its plan was not approved in time, so it was not applied",
         _RUN_CLUSTER,
+        about_cluster=_RUN_CLUSTER,
     ),
     AutomationSpec(
         f"{AUTOMATION_PREFIX}plan rejected",
         _build_trigger(
             {"prefect.flow-run.Cancelled"},
-            {**_RUNS, "prefect.resource.name": f"{NOT_APPROVED_PREFIX}*"},
+            _UNAPPROVED_RUNS,
             [_DEPLOYMENT_TAG_LABELS],
         ),
         (
             _build_state_change(
                 StateType.CANCELLED,
-                "Rejected",
+                REJECTED_STATE,
                 "the plan was rejected: it was not applied, and has changed nothing",
                 force=True,
             ),
         ),
     ),
 )
-#: These deliver the messages of flows.
+#: These pass on the messages of runs: to the block of ``--notify``, and to receivers that a run could not address.
 INCIDENT_AUTOMATIONS = (
     AutomationSpec(
         f"{AUTOMATION_PREFIX}incident opened",
@@ -170,6 +169,7 @@ INCIDENT_AUTOMATIONS = (
         body="{{ event.payload['text'] }}",
         about="{{ event.payload['about'] }}",
         is_critical=True,
+        about_cluster=_EVENT_CLUSTER,
     ),
     AutomationSpec(
         f"{AUTOMATION_PREFIX}incident resolved",
@@ -179,6 +179,7 @@ INCIDENT_AUTOMATIONS = (
         about="{{ event.payload['about'] }}",
         ends="{{ event.payload['fault'] }}",
         is_critical=True,
+        about_cluster=_EVENT_CLUSTER,
     ),
 )
 
@@ -224,6 +225,7 @@ def missed_backup_automations(file: str, within: timedelta, cluster_name: str) -
         body=f"{cluster_name} has had no complete backup for {waited}. Is a worker running? "
         f"`{list_command!s}` shows what there is. If the cluster no longer exists: `{remove_command!s}`",
         is_critical=True,
+        about_cluster=cluster_name,
         cluster=file,
     )
     subject, body = f"{cluster_name} is backed up again", f"{cluster_name}: resolved. All stores have a new backup."
@@ -276,6 +278,7 @@ _INVALID_PARAMETERS_AUTOMATION = AutomationSpec(
     "What to do: install the same version of etcd-flows on all workers, then run: "
     f"{Command('deploy', cluster='{{flow_run.parameters.cluster}}')!s}",
     _RUN_CLUSTER,
+    about_cluster=_RUN_CLUSTER,
 )
 
 
@@ -300,7 +303,9 @@ def crash_automations(silent: timedelta = HEARTBEAT_TIMEOUT) -> tuple[Automation
 
     def notify(name: str, trigger: EventTrigger, *, is_critical: bool = False) -> AutomationSpec:
         about = f"{_RUN_CLUSTER}, {{{{ flow.name }}}}"
-        return AutomationSpec(name, trigger, (), CRASH_KIND.title, _CRASH_BODY, about, is_critical=is_critical)
+        return AutomationSpec(
+            name, trigger, (), CRASH_KIND.title, _CRASH_BODY, about, is_critical=is_critical, about_cluster=_RUN_CLUSTER
+        )
 
     other_flows = [options.flow.name for options in FLOWS if options.flow.name not in FREQUENT_FLOWS]
     crashed = {"prefect.flow-run.Crashed"}

@@ -1,8 +1,9 @@
 """Register our automations, each with those who get its messages.
 
-The block of ``--notify`` gets the messages about all clusters. A receiver gets those of the clusters whose files name
-it, through its own copies of the automations: Prefect compares each event with each automation, so these are per
-receiver, not per cluster. Their descriptions list the clusters, since the files of some may be on another machine.
+The block of ``--notify`` gets the messages about all clusters. A receiver gets the server's own messages about the
+clusters whose files name it, through its own copies of the automations: Prefect compares each event with each
+automation, so these are per receiver, not per cluster. Their descriptions list the clusters, since the files of some
+may be on another machine.
 """
 
 import hashlib
@@ -12,28 +13,31 @@ from contextlib import suppress
 from typing import Any
 from uuid import UUID
 
-from prefect.blocks.abstract import NotificationBlock
+from prefect.blocks.core import Block
 from prefect.client.orchestration import SyncPrefectClient
 from prefect.client.schemas.actions import BlockDocumentUpdate
-from prefect.events.actions import DoNothing, SendNotification
+from prefect.events.actions import CallWebhook, DoNothing, SendNotification
 from prefect.events.schemas.automations import AutomationCore, EventTrigger
 from prefect.events.schemas.events import ResourceSpecification
 from prefect.exceptions import ObjectNotFound
 from pydantic import BaseModel
 
 from deployments.server.automations import AUTOMATION_PREFIX, INCIDENT_AUTOMATIONS, AutomationSpec, select_tags
-from deployments.server.receivers import MessageStyle, build_receiver_blocks, list_notified_receivers
+from deployments.server.receivers import MessageStyle, build_receiver_blocks
 from deployments.server.register import run_requests_in_parallel
 from deployments.server.registered import iter_all_pages
 from deployments.server.specs import RegistrationChange, diff_registrations
 from flows.declarations.options import SHARED_DEPLOYMENT_TAG
 from flows.runtime.prefect.blocks import read_secret_block
+from flows.runtime.prefect.links import is_link_for_others
 from flows.runtime.prefect.overview import find_overview_page, format_overview_url, update_overview_page
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.monitoring import AlertReceiver
 from tasks.base.config.secrets import set_secret_block_reader
 from tasks.base.messages import Message
-from tasks.base.output.events import SEVERITY_LABEL, describe_resource
+from tasks.base.notifications.delivery import list_notified_receivers
+from tasks.base.output.events import SENDER_LABEL, SEVERITY_LABEL, describe_resource
+from tasks.base.output.incidents import Severity
 from tasks.base.output.progress import emit
 from tasks.errors import InputError
 
@@ -51,7 +55,7 @@ class Audience(BaseModel):
 
     Attributes:
         name: Name of its block.
-        blocks: The ids of the block that sends, and of the one that ends an incident, if that is another one.
+        blocks: The ids of its :class:`deployments.server.receivers.ReceiverBlocks`.
         clusters: The names of its clusters, by those of their files.
     """
 
@@ -62,10 +66,14 @@ class Audience(BaseModel):
     blocks: list[UUID]
     clusters: dict[str, str]
 
-    def gets(self, spec: AutomationSpec) -> bool:
-        """Whether it gets the message of an automation."""
-        is_own = spec.cluster in ("", *self.clusters) and spec.pool in ("", self.pool)
-        return bool(spec.subject) and is_own and (spec.is_critical or not self.is_critical_only)
+    def list_severities(self, spec: AutomationSpec) -> list[Severity]:
+        """Return those with which it gets the message of an automation; none if it does not get that."""
+        if not spec.subject or spec.cluster not in ("", *self.clusters) or spec.pool not in ("", self.pool):
+            return []
+        warnings: list[Severity] = [] if self.is_critical_only else ["warning"]
+        if spec in INCIDENT_AUTOMATIONS:
+            return ["critical", *warnings]
+        return ["critical"] if spec.is_critical else warnings
 
 
 def register_automations(
@@ -147,19 +155,27 @@ def build_automations(
         is_block_a_pager: Whether each message to that block opens an incident, so that it must not get their ends.
     """
     for spec in specs:
-        body = f"{spec.body}\nAll clusters: {link}" if link else spec.body
+        body = f"{spec.body}\nAll clusters: {link}" if is_link_for_others(link) else spec.body
         actions: list[Any] = [*spec.actions]
         if block and spec.subject and not (spec.ends and is_block_a_pager):
             actions.append(_build_action(block, spec.subject, body))
-        for audience in (audience for audience in audiences if audience.gets(spec)):
-            action = _build_receiver_action(audience, spec, body)
-            if spec.cluster or spec.pool:
-                actions.append(action)
-                continue
-            note = f"{_AUDIENCE_MARK}{audience.model_dump_json()}" if spec == INCIDENT_AUTOMATIONS[0] else ""
-            name = f"{spec.name}{_COPY_MARK}{audience.name.removeprefix('etcd-flows-')}"
-            yield _build_automation(name, _limit_trigger(spec, audience), [action], note)
+        for audience in audiences:
+            for severity in audience.list_severities(spec):
+                action = _build_receiver_action(audience, spec, body, severity)
+                if spec.cluster or spec.pool:
+                    actions.append(action)
+                else:
+                    yield _build_copy(spec, audience, severity, action)
         yield _build_automation(spec.name, spec.trigger, actions)
+
+
+def _build_copy(spec: AutomationSpec, audience: Audience, severity: Severity, action: Any) -> AutomationCore:
+    name = f"{spec.name}{_COPY_MARK}{audience.name.removeprefix('etcd-flows-')}"
+    if spec in INCIDENT_AUTOMATIONS and severity != "critical":
+        name += f" ({severity})"
+    has_note = spec == INCIDENT_AUTOMATIONS[0] and severity == "critical"
+    note = f"{_AUDIENCE_MARK}{audience.model_dump_json()}" if has_note else ""
+    return _build_automation(name, _limit_trigger(spec, audience, severity), [action], note)
 
 
 def _build_automation(name: str, trigger: EventTrigger, actions: list[Any], note: str = "") -> AutomationCore:
@@ -178,26 +194,38 @@ def _build_action(block: UUID, subject: str, body: str) -> SendNotification:
     return SendNotification(type="send-notification", block_document_id=block, subject=subject, body=body)
 
 
-def _build_receiver_action(audience: Audience, spec: AutomationSpec, body: str) -> SendNotification:
-    is_pager = audience.style in ("pagerduty", "opsgenie")
-    subject = spec.ends if is_pager and spec.ends else spec.subject
-    subject = f"{subject} ({spec.about})" if spec.about else subject
+def _build_receiver_action(
+    audience: Audience, spec: AutomationSpec, body: str, severity: Severity
+) -> SendNotification | CallWebhook:
+    about = f" ({spec.about})" if spec.about else ""
+    subject, incident_id = spec.subject + about, (spec.ends or spec.subject) + about
+    if audience.style == "json":
+        status = "resolved" if spec.ends else "open"
+        fields = {"subject": subject, "body": body, "cluster": spec.about_cluster, "severity": severity}
+        return _build_json_action(audience.blocks[0], {**fields, "status": status, "id": incident_id})
+    block = audience.blocks[0]
+    if audience.style in ("pagerduty", "opsgenie"):
+        subject, block = incident_id, audience.blocks[-1 if spec.ends else 0 if severity == "critical" else -2]
     if audience.style == "slack":  # Slack would read <!channel> and links in what a host has reported
         escape = "replace('&', '&amp;') | replace('<', '&lt;') | replace('>', '&gt;')"
         body = f"{{% filter {escape} %}}*{subject}*\n{body}{{% endfilter %}}"
     elif audience.style == "opsgenie" and spec.ends:  # it is a part of the URL
         subject = f"{{% filter urlencode | replace('/', '%2F') %}}{subject}{{% endfilter %}}"
-    return _build_action(audience.blocks[-1 if spec.ends else 0], subject, body)
+    return _build_action(block, subject, body)
 
 
-def _limit_trigger(spec: AutomationSpec, audience: Audience) -> EventTrigger:
+def _build_json_action(block: UUID, templates: Mapping[str, str]) -> CallWebhook:
+    fields = (f'"{name}": {{% filter tojson %}}{template}{{% endfilter %}}' for name, template in templates.items())
+    return CallWebhook(type="call-webhook", block_document_id=block, payload=f"{{ {', '.join(fields)} }}")
+
+
+def _limit_trigger(spec: AutomationSpec, audience: Audience, severity: Severity) -> EventTrigger:
     """The trigger for only the clusters of an audience. Prefect can't tell whose the run of a shared deployment is."""
     trigger = spec.trigger
     if spec in INCIDENT_AUTOMATIONS:
         names = sorted({*audience.clusters, *audience.clusters.values()})  # a file that is invalid has no `name`
         labels: dict[str, Any] = {"prefect.resource.id": [describe_resource(n)["prefect.resource.id"] for n in names]}
-        if audience.is_critical_only:
-            labels[SEVERITY_LABEL] = "critical"
+        labels |= {SEVERITY_LABEL: severity, SENDER_LABEL: "server"}
         return trigger.model_copy(update={"match": ResourceSpecification(labels)})
     tags = ResourceSpecification(select_tags(*sorted(audience.clusters), SHARED_DEPLOYMENT_TAG))
     related = trigger.match_related if isinstance(trigger.match_related, list) else []
@@ -236,18 +264,20 @@ def _update_audiences(
         digest = hashlib.sha256(f"{pool} {receiver.model_dump()}".encode()).hexdigest()[:8]
         name = f"etcd-flows-{receiver.name}-{digest}".lower().replace("_", "-").replace(".", "-")
         try:
-            style, send, resolve = build_receiver_blocks(receiver)
+            style, blocks = build_receiver_blocks(receiver)
         except InputError as error:  # no reason to leave a cluster without backups
-            state = "keeps its previous secret" if name in audiences else "gets no messages from Prefect"
+            state = (
+                "keeps its previous secret" if name in audiences else "is not notified of crashes or a missing worker"
+            )
             emit("warning", Message(f"the receiver {receiver.name} {state}: ", error.text))
         else:
-            blocks = {name: send, f"{name}-resolve": resolve}
+            names_and_blocks = zip((name, f"{name}-warning", f"{name}-resolve"), blocks, strict=False)
             audiences[name] = Audience(
                 name=name,
                 pool=pool,
                 style=style,
                 is_critical_only=receiver.severity == "critical",
-                blocks=[_save_block(client, key, block, plan_only) for key, block in blocks.items() if block],
+                blocks=[_save_block(client, key, block, plan_only) for key, block in names_and_blocks],
                 clusters=audiences[name].clusters if name in audiences else {},
             )
         if name in audiences:
@@ -256,7 +286,7 @@ def _update_audiences(
     return [audiences[name] for name in sorted(audiences) if audiences[name].clusters]
 
 
-def _save_block(client: SyncPrefectClient, name: str, block: NotificationBlock, plan_only: bool) -> UUID:
+def _save_block(client: SyncPrefectClient, name: str, block: Block, plan_only: bool) -> UUID:
     if not plan_only:
         return block.save(name, overwrite=True)  # type: ignore[return-value]  # it is synchronous outside of a loop
     with suppress(ObjectNotFound):

@@ -1,7 +1,8 @@
 """The watcher of ``serve``: it notices within minutes that a member is lost or back, and starts a check.
 
 One process asks each member of each cluster for its status. A run of a flow would cost seconds of CPU time for that.
-The check finds the cause, opens or resolves the incident, and prepares a repair.
+The check finds the cause, opens or resolves the incident, and prepares a repair. The watcher also repeats the
+messages that receivers have not accepted.
 """
 
 import logging
@@ -11,6 +12,7 @@ from collections.abc import Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from pathlib import Path
 from uuid import UUID
@@ -19,17 +21,21 @@ import httpx
 from prefect.client.orchestration import SyncPrefectClient, get_client
 from prefect.client.schemas.filters import FlowRunFilter
 from prefect.exceptions import PrefectException
+from prefect.types import KeyValueLabels
 
 from deployments.server.registered import RegisteredDeployment, read_registered_deployments
 from deployments.server.specs import DEFAULT_QUEUE
 from flows.declarations.clusters import CheckCluster
 from flows.runtime.load import load_cluster_with_keys
+from flows.runtime.notifications import deliver_local_messages
 from flows.runtime.prefect.incidents import read_incidents
+from flows.runtime.prefect.message_queue import list_clusters_with_messages, open_shared_queue
 from flows.runtime.prefect.pauses import read_pause_end
-from flows.runtime.prefect.recorders import SERVICE_TAG
+from flows.runtime.prefect.recorders import FAULT_SINCE_LABEL, SERVICE_TAG
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.current_cluster import use_cluster
 from tasks.base.config.load import find_cluster_file
+from tasks.base.notifications.delivery import deliver_messages
 from tasks.base.polling import NO_TIMEOUT, poll_for
 from tasks.errors import EtcdFlowsError
 from tasks.health.incidents import is_about_members
@@ -101,9 +107,22 @@ def find_lost_members(cluster: Cluster) -> frozenset[str]:
     return frozenset({*members.member_errors, *(status.name for status in members.statuses if not status.has_leader)})
 
 
+def _deliver_waiting_messages(cluster: Cluster, *, has_shared: bool) -> None:
+    waiting = deliver_local_messages(cluster)
+    if has_shared:
+        with open_shared_queue(cluster.name) as queue:
+            waiting += deliver_messages(queue, cluster)
+    for message in (message for message in waiting if message.refusal):
+        _logger.warning("%s: %s has not accepted a message: %s", cluster.name, message.receiver, message.refusal)
+
+
 @lru_cache(maxsize=4096)
 def _load_cluster(file: Path, _modified_ns: int) -> Cluster:
     return load_cluster_with_keys(str(file), "members", "serve").cluster
+
+
+def _is_check_on(deployment: RegisteredDeployment) -> bool:
+    return not deployment.fields["paused"] and any(item["active"] for item in deployment.schedules.values())
 
 
 @dataclass
@@ -115,13 +134,17 @@ class Watcher:
     _is_first_round: bool = True
     _states: dict[str, WatchedState] = field(default_factory=dict)
     _probes: dict[str, Future[frozenset[str]]] = field(default_factory=dict)
+    _deliveries: dict[str, Future[None]] = field(default_factory=dict)
     _checks: dict[str, UUID] = field(default_factory=dict)
     _threads: ThreadPoolExecutor = field(default_factory=lambda: ThreadPoolExecutor(_PARALLEL_PROBES, "probe"))
+    _senders: ThreadPoolExecutor = field(default_factory=lambda: ThreadPoolExecutor(_PARALLEL_PROBES, "sender"))
 
     def run_round(self) -> None:
         """Probe each cluster whose last probe has ended, and start the checks that are due."""
         deployments = read_registered_deployments(self.client, flow_name=CheckCluster.flow.name).values()
-        watched = list(self._load_watched(deployments))
+        loaded = list(self._load_clusters(deployments))
+        self._start_deliveries(cluster for _, cluster in loaded if cluster.receivers)
+        watched = [(deployment, cluster) for deployment, cluster in loaded if _is_check_on(deployment)]
         if self._is_first_round:
             self._states = {deployment.cluster_name: WatchedState(since=time.monotonic()) for deployment, _ in watched}
             self._is_first_round = False
@@ -137,18 +160,28 @@ class Watcher:
                 self._states[file] = self._states.get(file, WatchedState()).observe(lost, time.monotonic())
         self._forget_ended_checks()
         with_incidents = {
-            incident.cluster for incident in read_incidents(self.client) if is_about_members(incident.key)
+            incident.cluster
+            for incident in read_incidents(self.client)
+            if is_about_members(incident.key) and incident.causes
         }
         for deployment, cluster in watched:
             if deployment.cluster_name in self._states:
                 self._start_check_if_due(deployment, cluster, has_incident=cluster.name in with_incidents)
 
-    def _load_watched(
+    def _start_deliveries(self, clusters: Iterable[Cluster]) -> None:
+        """An error of one is ignored: its messages stay, and the next round tries again."""
+        with_messages = list_clusters_with_messages(self.client)
+        for cluster in clusters:
+            if cluster.name not in self._deliveries or self._deliveries[cluster.name].done():
+                self._deliveries[cluster.name] = self._senders.submit(
+                    _deliver_waiting_messages, cluster, has_shared=cluster.name in with_messages
+                )
+
+    def _load_clusters(
         self, deployments: Iterable[RegisteredDeployment]
     ) -> Iterator[tuple[RegisteredDeployment, Cluster]]:
         for deployment in deployments:
-            is_on = not deployment.fields["paused"] and any(item["active"] for item in deployment.schedules.values())
-            if is_on and deployment.placement.pool == self.pool:
+            if deployment.placement.pool == self.pool:
                 with suppress(EtcdFlowsError, OSError):  # the hourly check reports that
                     file = find_cluster_file(deployment.cluster_name, os.environ)
                     yield deployment, _load_cluster(file, file.stat().st_mtime_ns)
@@ -168,9 +201,11 @@ class Watcher:
         may_start = file not in self._checks and len(self._checks) < MAX_ACTIVE_CHECKS
         is_due = may_start and state.is_check_due(now, has_incident=has_incident)
         if is_due and not read_pause_end(self.client, cluster.name):
+            since = datetime.now(UTC) - timedelta(seconds=now - state.since)
+            labels: KeyValueLabels = {FAULT_SINCE_LABEL: since.isoformat()} if state.lost else {}
             # Not in the queue of scheduled runs, where it could wait for ten backups.
             run = self.client.create_flow_run_from_deployment(
-                UUID(deployment.fields["id"]), tags=[SERVICE_TAG], work_queue_name=DEFAULT_QUEUE
+                UUID(deployment.fields["id"]), tags=[SERVICE_TAG], work_queue_name=DEFAULT_QUEUE, labels=labels
             )
             self._checks[file], state = run.id, state.after_check(now)
             _logger.warning("%s: check started; lost members: %s", file, ", ".join(sorted(state.lost)) or "none")

@@ -87,6 +87,7 @@ def plan_installation(operator: Account, files: Sequence[Path]) -> ServicePlan:
         access += access_plan.steps
         notes += access_plan.notes
     notes += _describe_files_without_backups(clusters)
+    notes += _describe_silent_clusters(clusters, [handover.file.stem for handover in handovers] or [*clusters])
 
     while_stopped = [
         *(() if program.is_current else plan_database_copy()),
@@ -142,6 +143,13 @@ def _describe_files_without_backups(clusters: Mapping[str, Cluster]) -> Iterator
         if file.stem not in clusters or clusters[file.stem].snapshots.stores_without_encryption_choice:
             validate = Command("validate", cluster=str(file))
             yield Message(f"the backups of {file.stem} fail until you correct its file; to see why: ", validate)
+
+
+def _describe_silent_clusters(clusters: Mapping[str, Cluster], names: Sequence[str]) -> Iterator[str]:
+    if silent := [name for name in names if not has_receivers(clusters[name])]:
+        yield f"nobody would be notified of a fault of {', '.join(silent)}: add `receivers` to the cluster file"
+    if not any(receiver.heartbeat for cluster in clusters.values() for receiver in cluster.receivers):
+        yield "nobody would notice if this machine fails: add a receiver with `heartbeat: true`"
 
 
 def _list_named_paths(content: bytes, environ: Mapping[str, str]) -> set[Path]:

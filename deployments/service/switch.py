@@ -36,7 +36,7 @@ lazy from tasks.machines.hosts.env_file import parse_env_file
 #: The parameters that name clusters. A command that has one, but gets no value, is about all clusters.
 _CLUSTER_PARAMETERS = ("cluster_name", "cluster_names", "named")
 #: These commands take the name of a cluster, not its file.
-_NAME_COMMANDS = ("trigger", "deploy")
+_NAME_COMMANDS = ("trigger", "deploy", "approve")
 #: These commands use no state of a cluster, and work on the user's own files.
 _PERSONAL_COMMANDS = ("bundle", "salvage")
 #: Nothing of the operator's own setup may reach a command that runs as the service.

@@ -97,7 +97,8 @@ def require_approval(plan: Plan, request: ApprovalRequest) -> Approval:
         raise approval_needed_error(plan, request, f"{answer.cluster!r} was typed, which is not this cluster's name.")
     if request.digest != plan.digest:
         raise approval_needed_error(plan, request)
-    emit("info", f"approved by {answer.approved_by or _UNNAMED}: {answer.reason}")
+    current_run().approval = f"{answer.approved_by or _UNNAMED}: {answer.reason}"
+    emit("info", f"approved by {current_run().approval}")
     return answer
 
 

@@ -6,16 +6,18 @@ from dataclasses import replace
 from datetime import UTC, datetime
 
 from flows.checks.monitoring import read_prometheus_expiry
+from flows.runtime.notifications import call_heartbeats
 from flows.runtime.overview import publish_backup_overview, publish_member_overview, publish_unknown_state
 from tasks.base.config.cluster import Cluster
 from tasks.base.findings import Finding
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.next_steps import format_steps
+from tasks.base.notifications.delivery import list_notified_receivers
 from tasks.base.output.events import awaits_first_backup, publish_error, publish_event, publish_fault
 from tasks.base.run import current_run, task
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.health.checks.application_certificates import read_application_certificates
-from tasks.health.incidents import build_check_results
+from tasks.health.incidents import build_check_results, describe_heartbeat_obstacle
 from tasks.health.model import Check
 from tasks.health.observe import Observation, everything
 from tasks.health.promises import describe_reservation
@@ -68,11 +70,11 @@ def _publish_metrics(observation: Observation) -> Iterator[Finding]:
 
 
 @task("publish-health")
-def publish_health(verdict: Verdict, repair_note: str = "") -> None:
-    """Send ``cluster.healthy`` or ``cluster.unhealthy``, open and resolve incidents, and update the overview page.
+def publish_health(verdict: Verdict, repair_step: Wording = "") -> None:
+    """Send ``cluster.healthy`` or ``cluster.unhealthy``, update incidents and the overview page, call heartbeats.
 
     Args:
-        repair_note: What the service does about the advice.
+        repair_step: The next step, if the service has a part in the advised repair.
     """
     evidence, advice, promises = verdict.observation.evidence, verdict.advice, verdict.promises
     cluster = evidence.cluster
@@ -90,7 +92,8 @@ def publish_health(verdict: Verdict, repair_note: str = "") -> None:
     results = build_check_results(
         verdict,
         current_run().started,
-        repair_note=repair_note,
+        repair_step=repair_step,
+        fault_since=current_run().fault_since,
         awaits_first_backup=has_no_backup and awaits_first_backup(cluster),
     )
     if verdict.health == "healthy":
@@ -107,3 +110,5 @@ def publish_health(verdict: Verdict, repair_note: str = "") -> None:
         publish_fault("cluster.unhealthy", cluster.name, why, next_step, results=results, details=payload)
     publish_member_overview(verdict, current_run().started)
     publish_backup_overview(cluster)
+    are_faults_reported = current_run().has_incidents and bool(list_notified_receivers(cluster))
+    call_heartbeats(cluster, describe_heartbeat_obstacle(verdict, results, are_faults_reported=are_faults_reported))

@@ -19,6 +19,7 @@ lazy from prefect import Flow
 from flows.declarations.options import FlowOptions
 from flows.runtime.approval_model import ApprovalNeeded
 from flows.runtime.load import load_flow_cluster
+from flows.runtime.notifications import announce_report, notify_at_end
 from flows.runtime.option_times import check_option_times
 from flows.runtime.prefect.blocks import read_secret_block
 from tasks.base.config.cluster import Cluster
@@ -96,7 +97,9 @@ class DirectFlow[OptionsT: FlowOptions, ReportT: Report]:
                     overview,
                     _remember_failure(loaded_cluster, options),
                 ):
-                    report = self.function(loaded_cluster, options)
+                    with notify_at_end(loaded_cluster, options):
+                        report = self.function(loaded_cluster, options)
+                        announce_report(loaded_cluster, options, report)
                     self._publish_report(loaded_cluster, report)
                     if report.exit_code:
                         raise FlowFailed(report)

@@ -62,4 +62,6 @@ def load_cluster_parameter(cluster_argument: str) -> LoadedCluster:
             f"{cluster_argument!r} is a path, but runs of deployments accept only the name of a cluster",
             remedy="give the name of a file in the workers' clusters directory, without .yaml",
         )
-    return load_cluster(cluster_argument)
+    loaded = load_cluster(cluster_argument)
+    current_run().cluster = loaded.cluster
+    return loaded

@@ -7,7 +7,8 @@ from flows.runtime.approval import confirm_or_ask_for_approval
 from flows.runtime.approval_model import ApprovalRequest, RunNotNeeded
 from flows.runtime.inspection import inspect_health, judge_cluster
 from tasks.base.config.cluster import Cluster
-from tasks.base.messages import Command, Message
+from tasks.base.messages import Command, Message, Wording
+from tasks.base.next_steps import format_steps
 from tasks.base.run import current_run
 from tasks.data.cluster.faults import find_drift
 from tasks.errors import Refused
@@ -24,15 +25,17 @@ lazy from flows.runtime.prefect.repairs import (
 )
 
 
-def prepare_repair(verdict: Verdict) -> str:
+def prepare_repair(verdict: Verdict) -> Wording:
     """In a check that a worker runs: start the repair that the advice names, or end one that is no longer needed.
 
     Returns:
-        What the service does about an advised replace-member, for the message; empty for any other advice.
+        For the message, the next step after what the service has done about an advised replace-member; empty for any
+        other advice.
     """
     advice, cluster = verdict.advice, verdict.observation.cluster
     if not current_run().deployed or not cluster.hosts:
         return ""
+    steps = format_steps(advice.steps, advice.alternatives)
     try:
         if advice.is_healthy:
             resolve_failed_repair()
@@ -40,13 +43,15 @@ def prepare_repair(verdict: Verdict) -> str:
         if advice.flow != "replace-member":
             return ""
         if obstacle := _find_obstacle(verdict):
-            return f"The service does not start this repair: {OBSTACLE_TEXTS[obstacle]}."
+            return Message(f"The service does not start this repair: {OBSTACLE_TEXTS[obstacle]}. ", steps)
         start_repair(advice.members[0], str(advice.headline))
     except API_ERRORS as error:  # the fault has to be reported all the same
-        return f"The service could not start this repair: a request to Prefect has failed ({type(error).__name__})."
+        reason = f"a request to Prefect has failed ({type(error).__name__})"
+        return Message(f"The service could not start this repair: {reason}. ", steps)
     if cluster.repair == "automatic":
-        return "The service has started this repair; another message follows when it has ended."
-    return "The service has prepared this repair; the next message has its plan, and the link to approve it."
+        return "Nothing. The service has started this repair; another message follows when it has ended."
+    approve = Command("approve", cluster=cluster)
+    return Message("The service has prepared this repair. To review and approve its plan, run: ", approve)
 
 
 def authorize_replacement(cluster: Cluster, options: ReplaceMember) -> ApprovalRequest | None:

@@ -28,7 +28,8 @@ from tasks.base.messages import Wording
 from tasks.base.output.blocks import Block, map_texts
 from tasks.base.output.progress import emit, warn_about_retry
 from tasks.errors import EtcdFlowsError, InputError
-lazy from tasks.base.output.incidents import CheckResults
+lazy from tasks.base.config.cluster import Cluster
+lazy from tasks.base.output.incidents import CheckResults, News, QueuedMessage
 lazy from tasks.base.output.snapshot_list import SnapshotList
 
 #: Tasks that run at the same time: more than a cluster has members.
@@ -168,6 +169,10 @@ class Run:
         unpublished_store_change: Set when it has added, removed or marked a snapshot, until that is published.
         shown_warnings: Those that :func:`warn_once` has shown.
         superseded: Set when a newer run has taken over the work of one that should always be running.
+        cluster: Its cluster, once it has read a valid file; the receivers there get its messages.
+        approval: Who has approved its plan, and why; empty if nobody was asked.
+        has_incidents: Whether its faults open incidents, which only Prefect stores.
+        fault_since: When the watcher first saw the fault for which it has started this check.
         has_told_fault: Whether it has sent an event about a fault.
         was_interrupted: Whether a signal has ended its work; the operator is waiting for its error.
         is_plan_only: Whether it only shows a plan, and so must not even record what it has seen.
@@ -183,6 +188,10 @@ class Run:
             the graph has them from before the approval, and Prefect shrinks all labels if there are too many.
     """
 
+    cluster: Cluster | None = None
+    approval = ""
+    has_incidents = False
+    fault_since: datetime | None = None
     has_told_fault = False
     was_interrupted = False
     is_plan_only = False
@@ -244,6 +253,10 @@ class Run:
         """Return a message as text for what this run publishes; in Prefect's UI, commands may be deployments."""
         return str(message)
 
+    def format_command_lines(self, message: Wording) -> str:
+        """Return a message as text for receivers, with commands that can be pasted into a terminal."""
+        return str(message)
+
     def format_messages_in(self, blocks: Iterable[Block]) -> list[Block]:
         """Return the blocks, with :meth:`format_message` applied to each of their messages."""
         return [map_texts(block, self.format_message) for block in blocks]
@@ -256,6 +269,25 @@ class Run:
 
     def report_checks(self, results: CheckResults) -> None:
         """Open and resolve incidents in Prefect. Returns immediately, unless the run has been closed."""
+
+    def report_news(self, news: News, *, is_patient: bool = True) -> None:
+        """Send the event ``notice``; in a run of a deployment, also its message. Returns as :meth:`report_checks`.
+
+        Args:
+            is_patient: Whether the run's end waits for a receiver that refuses the first attempt.
+        """
+
+    def has_open_incident(self, event: str) -> bool:
+        """Whether Prefect has an incident of its cluster about this event, such as ``snapshot.failed``."""
+        return False
+
+    def read_waiting_messages(self) -> list[QueuedMessage]:
+        """Return the messages about its cluster that wait in Prefect."""
+        return []
+
+    def wait_for_delivery(self) -> bool:
+        """Wait while its messages are being sent; returns whether none is left in Prefect."""
+        return True
 
     def find_last_event(self, event: str, resource: Mapping[str, str]) -> str:
         """Return the id of the newest event with this name and resource in Prefect; empty if there is none."""

@@ -1,7 +1,8 @@
 """The incidents that a verdict opens, and those that it ends. Pure, except for the wording of commands."""
 
 from collections.abc import Iterator
-from datetime import datetime
+from dataclasses import replace
+from datetime import datetime, timedelta
 
 from tasks.base.findings import Finding
 from tasks.base.messages import Command, Message, Wording
@@ -17,6 +18,10 @@ _EVENT: EventName = "cluster.unhealthy"
 _LOST_MEMBER, _MEMBERS = "lost member", "members"
 #: With these diagnoses, the members are not expected to serve.
 _EXPECTED_DIAGNOSES = ("locked", "hosts-new")
+#: The flows whose plans stop all members, or have yet to start them.
+_FLOWS_WITH_OUTAGE = ("disaster-restore", "bootstrap-cluster", "destroy-cluster", "adopt-cluster")
+#: For how long a run explains that there is no quorum: if its plan stops a majority, and if it only causes elections.
+PLANNED_OUTAGE, ELECTION_OUTAGE = timedelta(minutes=10), timedelta(seconds=50)
 #: The checks that find later what a flow has reported already, each with the events of those flows.
 _REPORTED_BY: dict[str, tuple[EventName, ...]] = {
     "backups/age": ("snapshot.failed",),
@@ -39,18 +44,42 @@ def is_about_members(key: IncidentKey) -> bool:
 
 
 def build_check_results(
-    verdict: Verdict, observed: datetime, *, repair_note: str = "", awaits_first_backup: bool = False
+    verdict: Verdict,
+    observed: datetime,
+    *,
+    repair_step: Wording = "",
+    awaits_first_backup: bool = False,
+    fault_since: datetime | None = None,
 ) -> CheckResults:
     """Return the faults of a verdict, without their symptoms, and the checks that have passed.
 
     Args:
         observed: When the check has started.
-        repair_note: What the service does about the advice.
+        repair_step: Replaces the steps of the advice, if the service has a part in them.
         awaits_first_backup: Whether the schedule has yet to take the first backup.
+        fault_since: When the lost members were first seen, if that was before this check.
     """
-    faults = [*_list_member_faults(verdict, repair_note), *_list_other_faults(verdict, awaits_first_backup)]
+    member_faults = [*_list_member_faults(verdict, repair_step), *_list_outage_under_lock(verdict)]
+    faults = [
+        *(replace(fault, since=fault_since) for fault in member_faults),
+        *_list_other_faults(verdict, awaits_first_backup),
+    ]
     passed = [(_EVENT, "run"), *_list_passed_member_checks(verdict), *_list_passed_checks(verdict)]
     return CheckResults(verdict.observation.cluster.name, faults, passed, observed)
+
+
+def describe_heartbeat_obstacle(verdict: Verdict, results: CheckResults, *, are_faults_reported: bool) -> Wording:
+    """Return why a heartbeat would be untrue; empty if the cluster is backed up, and its faults would be reported.
+
+    Args:
+        are_faults_reported: Whether the faults in these results become messages to a receiver.
+    """
+    for check, findings, _ in verdict.results:
+        is_needed = check.id == "receivers" or "snapshot.failed" in _REPORTED_BY.get(check.id, ())
+        if is_needed and (problems := [finding for finding in findings if finding.is_problem]):
+            return problems[0].summary
+    critical = [fault for fault in results.faults if fault.kind.severity == "critical" and not fault.explained_for]
+    return critical[0].summary if critical and not are_faults_reported else ""
 
 
 def list_passed_store_checks(verdict: Verdict) -> list[tuple[str, ...]]:
@@ -66,19 +95,38 @@ def _is_down(verdict: Verdict) -> bool:
     return verdict.observation.evidence.is_quorum_lost or not verdict.observation.views
 
 
-def _list_member_faults(verdict: Verdict, repair_note: str) -> Iterator[Fault]:
+def _list_outage_under_lock(verdict: Verdict) -> Iterator[Fault]:
+    evidence, cluster = verdict.observation.evidence, verdict.observation.cluster
+    if verdict.advice.diagnosis != "locked" or not _is_down(verdict):
+        return
+    is_planned = evidence.lock_flow in _FLOWS_WITH_OUTAGE or len(cluster.members) < 3  # then any restart is an outage
+    next_step = Message(
+        "if that run hangs, cancel it or stop its process; then run: ", Command("check-cluster", cluster=cluster)
+    )
+    fault = make_fault(
+        _EVENT,
+        "The cluster has had no quorum for longer than the run that holds its lock explains.",
+        next_step,
+        check=QUORUM_INCIDENT.check,
+        cause=verdict.advice.diagnosis,
+        state=verdict.advice.summary,
+        severity="critical",
+    )
+    yield replace(fault, explained_for=PLANNED_OUTAGE if is_planned else ELECTION_OUTAGE)
+
+
+def _list_member_faults(verdict: Verdict, repair_step: Wording) -> Iterator[Fault]:
     advice, observation = verdict.advice, verdict.observation
     if advice.is_healthy or advice.diagnosis in _EXPECTED_DIAGNOSES:
         return
     subjects = [(_LOST_MEMBER, name) for name in advice.members if name not in observation.views]
     if _is_down(verdict):
         subjects = [(QUORUM_INCIDENT.check, "")]
-    remedy: Wording = format_steps(advice.steps, advice.alternatives)
     for check, subject in subjects or [(_MEMBERS, "")]:
         yield make_fault(
             _EVENT,
             advice.summary,
-            Message(remedy, f"\n{repair_note}") if repair_note else remedy,
+            repair_step or format_steps(advice.steps, advice.alternatives),
             check=check,
             subject=subject,
             cause=" ".join((advice.diagnosis, *(advice.members if check == _MEMBERS else ()))),
@@ -92,6 +140,8 @@ def _list_passed_member_checks(verdict: Verdict) -> Iterator[tuple[str, ...]]:
     advice = verdict.advice
     if advice.is_healthy:
         yield from ((_EVENT, check) for check in (QUORUM_INCIDENT.check, _LOST_MEMBER, _MEMBERS))
+    elif not _is_down(verdict) and advice.diagnosis == "locked":
+        yield QUORUM_INCIDENT
     elif not _is_down(verdict) and advice.diagnosis not in _EXPECTED_DIAGNOSES:
         yield QUORUM_INCIDENT
         yield from ((_EVENT, _LOST_MEMBER, name) for name in verdict.observation.views if name not in advice.members)

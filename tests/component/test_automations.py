@@ -17,7 +17,7 @@ from prefect.events import Event
 from flows.declarations.backups import ContinuousBackup
 from flows.declarations.options import DEPLOYMENT_TAG
 from flows.runtime.prefect.crashes import LOST_WORKER_MESSAGE
-from flows.runtime.prefect.suspend import AWAITING_APPROVAL_STATE
+from flows.runtime.prefect.suspend import AWAITING_APPROVAL_STATE, NOT_APPROVED_PREFIX
 from tasks.base.output.events import INCIDENT_KINDS
 from tests.lab.system import wait_until
 from tests.support.prefect.server import PrefectServer
@@ -64,6 +64,24 @@ from flows.runtime.prefect.crashes import publish_end_of_crashes
 with get_client(sync_client=True) as client:
     publish_end_of_crashes(client, client.read_flow_run(sys.argv[1]), sys.argv[2])
 """
+USE_QUEUE = """
+from datetime import UTC, datetime, timedelta
+from flows.runtime.prefect import message_queue
+from tasks.base.output.incidents import Notification, QueuedMessage
+body = "the fault " + "ü" * 9000 + " the next step"
+message = Notification(subject="s", body=body, cluster="mu", severity="info", status="open", id="i")
+with message_queue.open_shared_queue("mu") as queue:
+    for age, key in enumerate("bca"):  # each worker's clock is further behind
+        queue.put(QueuedMessage(key=key, receiver="r", queued=datetime.now(UTC) - timedelta(age), notification=message))
+    queue.put(queue.read()[0].model_copy(update={"refusal": "x" * 200}))
+    assert [item.key for item in queue.read()] == [*"bca"]
+    kept = queue.read()[0].notification.body
+    assert kept.startswith("the fault") and kept.endswith("the next step")
+    with queue.lock("r") as first, queue.lock("r") as second, queue.lock("other") as other:
+        message_queue._LOCK_LEASE = timedelta(0)
+        with queue.lock("r") as after_lease:
+            assert (first, second, other, after_lease) == (True, False, True, True)
+"""
 
 
 @dataclass
@@ -85,9 +103,11 @@ class OnCall:
         fields = {"name": cluster, "tags": [DEPLOYMENT_TAG, "auto-scheduled"], "parameters": {"cluster": cluster}}
         return str(self.post("/deployments/", flow_id=self.post("/flows/", name=flow)["id"], **fields)["id"])
 
-    def start_run(self, deployment_id: str, *states: dict[str, Any]) -> str:
+    def start_run(self, deployment_id: str, *states: dict[str, Any], name: str = "a run") -> str:
         """Create a run, give it these states as a worker would, and return its id."""
-        run = self.post(f"/deployments/{deployment_id}/create_flow_run", labels={"prefect.worker.name": "w1"})
+        run = self.post(
+            f"/deployments/{deployment_id}/create_flow_run", name=name, labels={"prefect.worker.name": "w1"}
+        )
         for state in states:
             self.post(f"/flow_runs/{run['id']}/set_state", state=state, force=True)
         return str(run["id"])
@@ -163,6 +183,10 @@ def test_each_crash_of_a_restore_is_told_but_of_a_check_only_the_first_and_the_e
     on_call.wait_for("gamma: check-cluster has crashed on worker w1: killed", 2)
 
 
+def test_the_shared_queue_keeps_the_order_and_long_messages_and_has_one_sender(on_call: OnCall) -> None:
+    on_call.python(USE_QUEUE)
+
+
 def test_a_crash_that_heals_is_not_told(on_call: OnCall) -> None:
     deployment_id = on_call.deploy("continuous-backup", "iota")
     name = ContinuousBackup.flow.run_name.format(cluster="iota")
@@ -209,7 +233,7 @@ def test_the_timeout_of_an_approval_is_told_when_it_is_over(on_call: OnCall) -> 
     details = {"pause_timeout": deadline.isoformat(), "pause_reschedule": True}
     waiting = {"type": "PAUSED", "name": AWAITING_APPROVAL_STATE, "message": "approve this", "state_details": details}
     deployment_id = on_call.deploy("remove-member", "epsilon")
-    run_id = on_call.start_run(deployment_id, {"type": "RUNNING"}, waiting)
+    run_id = on_call.start_run(deployment_id, {"type": "RUNNING"}, waiting, name=f"{NOT_APPROVED_PREFIX}remove")
     with takes(2 * SILENCE_SECONDS):
         on_call.wait_for(f"(run {run_id}): its plan was not approved in time", 1)
         wait_until("it is refused", lambda: on_call.list_runs(deployment_id)[0]["state_name"] == "Refused", 30)

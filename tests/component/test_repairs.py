@@ -13,6 +13,7 @@ import pytest
 import yaml
 
 from deployments.cli.commands import demo
+from tasks.base.local.user import describe_local_user
 from tests.lab.system import LabError, wait_until
 from tests.support.etcd.loopback import CLI
 from tests.support.ports import free_ports
@@ -110,10 +111,12 @@ def test_a_repair_waits_for_approval_and_ends_if_the_fault_has_gone(service: Ser
     site = service.site
     service.empty("etcd-02")
     service.check()
-    assert "The service has prepared this repair" in service.wait_for_message("etcd-02 has lost its data")
+    fault = service.wait_for_message("etcd-02 has lost its data")
+    assert fault.splitlines()[-1].endswith("run: etcd-flows approve real"), "one next step, and no link to loopback"
     (unneeded,) = service.list_repairs()
-    assert "promote etcd-02" in service.wait_for_message(f"flow-run/{unneeded['id']}")
+    assert "promote etcd-02" in service.wait_for_message(f"etcd-flows approve real {unneeded['id']}")
     site.run(*CLI, "replace-member", "real", "etcd-02", "--confirm", "real")
+    assert "etcd-02 is a full member now" in service.wait_for_message("Requested by")
     service.check()
     assert "the fault has gone" in service.wait_for_state(unneeded, "Skipped")
     service.wait_for_message("resolved after")
@@ -124,17 +127,35 @@ def test_a_repair_waits_for_approval_and_ends_if_the_fault_has_gone(service: Ser
     service.wait_for_state(repair, "AwaitingApproval")
     service.check()
     assert len(service.list_repairs()) == 2, "a second check starts no second repair"
-    approval = {"run_input": {"cluster": "real", "reason": "it is empty"}}
-    response = site.request(f"/flow_runs/{repair['id']}/resume", approval)
-    assert response["status"] == "ACCEPT", response["details"]
+    shown = site.run(*CLI, "approve", "real")
+    assert "promote etcd-02" in shown
+    assert f"etcd-flows approve real {repair['id']} --confirm real" in shown
+    site.run(*CLI, "approve", "real", repair["id"][:13], "--confirm", "real", "--reason", "it is empty")
     assert "etcd-02 is a full member now" in service.wait_for_state(repair, "Completed")
+    assert "Requested by the service" in service.wait_for_message(f"Approved by {describe_local_user()}: it is empty")
 
     service.empty("etcd-03")
     service.check()
-    assert "another member was replaced less than a day ago" in service.wait_for_message("etcd-03 has lost its data")
+    fault = service.wait_for_message("etcd-03 has lost its data")
+    assert "another member was replaced less than a day ago" in fault
+    assert "etcd-flows replace-member real etcd-03" in fault
     service.wait_for_message("resolved after", 2)
     assert len(service.list_repairs()) == 2
 
     bodies = {name: sorted(message["body"] for message in hook.bodies) for name, hook in service.webhooks.items()}
-    assert len(bodies["real"]) == 7, "three faults, two plans, and two ends"
+    assert len(bodies["real"]) == 9, "three faults, two plans, two replacements, and two ends"
     assert bodies == {"real": bodies["real"], "all": bodies["real"], "other": []}
+
+    deployment = site.request("/deployments/name/replace-member/replace-member")
+    parameters = {"cluster": "real", "member": "etcd-03"}
+    unwanted = site.request(f"/deployments/{deployment['id']}/create_flow_run", {"parameters": parameters})
+    service.wait_for_state(unwanted, "AwaitingApproval")
+    site.run(*CLI, "approve", "real", unwanted["id"], "--reject")
+    assert f"rejected by {describe_local_user()}" in service.wait_for_state(unwanted, "Rejected")
+
+    (site.directory / "clusters/real.yaml").write_text("typo: 1")
+    deployment = site.request("/deployments/name/check-cluster/real-check-cluster")
+    service.wait_for_state(site.request(f"/deployments/{deployment['id']}/create_flow_run", {}), "BadInput")
+    service.wait_for_message("its flows can't run")  # the server sends it, as the run knows no receiver
+    message = service.webhooks["real"].bodies[-1]
+    assert (message["cluster"], message["severity"], message["status"]) == ("real", "warning", "open")

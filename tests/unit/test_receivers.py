@@ -1,7 +1,9 @@
-"""What the receivers of a cluster file get through Prefect's blocks."""
+"""What the receivers of a cluster file get from runs, and through the blocks of Prefect's server."""
 
 import http.server
 import json
+import ssl
+import subprocess
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,8 +13,12 @@ from urllib.parse import unquote
 import pytest
 from aiosmtpd.controller import Controller
 
-from deployments.server.receivers import RETRY_PARAMETERS, send_test_message
+from deployments.cli.commands.test_receivers import send_test_message
+from deployments.server import receivers
+from tasks.base.config.cluster import Cluster
 from tasks.base.config.load import load_cluster
+from tasks.base.notifications import sending
+from tasks.base.output.incidents import Notification, Severity
 from tasks.errors import EtcdFlowsError
 from tests.support.config.cluster_files import MINIMAL
 from tests.support.monitoring.sinks import Mailbox
@@ -35,7 +41,7 @@ class Server(NamedTuple):
 
 @pytest.fixture(autouse=True)
 def without_retries(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(RETRY_PARAMETERS, "retry", "0")
+    monkeypatch.setitem(receivers.RETRY_PARAMETERS, "retry", "0")
 
 
 @pytest.fixture
@@ -59,11 +65,22 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
         listener.shutdown()
 
 
-def send(directory: Path, integration: str) -> None:
+def load(directory: Path, integration: str) -> Cluster:
     file = directory / "prod-a.yaml"
     file.write_text(f"{MINIMAL}receivers: [{{name: oncall, {integration}}}]\n")
-    cluster = load_cluster(file).cluster
+    return load_cluster(file).cluster
+
+
+def send(directory: Path, integration: str) -> None:
+    cluster = load(directory, integration)
     send_test_message(cluster, cluster.receivers[0])
+
+
+def send_through_blocks(directory: Path, integration: str) -> None:
+    blocks: list[Any] = receivers.build_receiver_blocks(load(directory, integration).receivers[0]).blocks
+    for block in blocks:
+        with block.raise_on_failure():
+            block.notify("prod-a: this is a test", SUBJECT)
 
 
 @pytest.mark.parametrize("path", ["/", "/hooks/a/", "/a%2Fb/x@y:1", "/run?api-version=1&sig=a%2Bb%2F%3D%2541"])
@@ -74,7 +91,7 @@ def test_a_webhook_gets_subject_and_body_at_its_exact_url(
     send(tmp_path, "webhook: {secret_url: env:HOOK, token: env:SECRET}")
     (request,) = server.requests
     assert (request.path, request.authorization) == (path, f"Bearer {SECRET}")
-    assert request.body.keys() == {"subject", "body"}
+    assert request.body.keys() == {"subject", "body", "cluster", "severity", "status", "id"}
     assert request.body["subject"] == SUBJECT
 
 
@@ -82,7 +99,7 @@ def test_slack_gets_a_text_for_the_channel(server: Server, tmp_path: Path, monke
     monkeypatch.setenv("HOOK", f"{server.url}/services/T0/B0/x")
     send(tmp_path, "slack: {url: env:HOOK, channel: '#etcd'}")
     (request,) = server.requests
-    assert request.body.pop("text").startswith("prod-a: this is a test")
+    assert request.body.pop("text").startswith(f"*{SUBJECT}*\nprod-a: this is a test")
     assert request.body == {"channel": "#etcd"}
 
 
@@ -97,6 +114,52 @@ def test_an_alert_in_opsgenie_is_opened_and_closed(server: Server, tmp_path: Pat
     opening, closing = server.requests
     assert (opening.path, opening.body["alias"], opening.authorization) == ("/v2/alerts", SUBJECT, f"GenieKey {SECRET}")
     assert unquote(closing.path) == f"/v2/alerts/{SUBJECT}/close?identifierType=alias"
+
+
+@pytest.mark.parametrize(("severity", "priority"), [("critical", "P1"), ("warning", "P3"), ("info", "P5")])
+def test_a_pager_gets_the_urgency(severity: Severity, priority: str, server: Server, tmp_path: Path) -> None:
+    message = Notification(subject="s", body="b", cluster="prod-a", severity=severity, status="open", id="i")
+    for kind in ("pagerduty", "opsgenie"):
+        cluster = load(tmp_path, f"{kind}: {{key: env:SECRET, url: '{server.url}/jsm/ops/integration/'}}")
+        sending.send_notification(cluster.receivers[0], message)
+    pagerduty, opsgenie = server.requests
+    assert (pagerduty.body["payload"]["severity"], opsgenie.body["priority"]) == (severity, priority)
+    assert opsgenie.path == "/jsm/ops/integration/v2/alerts"
+
+
+def test_the_server_has_a_block_for_each_urgency_and_for_the_end(server: Server, tmp_path: Path) -> None:
+    send_through_blocks(tmp_path, f"opsgenie: {{key: env:SECRET, url: '{server.url}/'}}")
+    assert [request.body.get("priority") for request in server.requests] == ["P1", "P3", None]
+    assert unquote(server.requests[-1].path) == f"/v2/alerts/{SUBJECT}/close?identifierType=alias"
+    assert {request.authorization for request in server.requests} == {f"GenieKey {SECRET}"}
+
+
+def test_a_mail_starts_with_tls_on_its_port_and_no_address_is_dropped(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    port, certificate, key = free_port(), tmp_path / "mail.crt", tmp_path / "mail.key"
+    subject = ("-subj", "/CN=mail", "-addext", "subjectAltName=IP:127.0.0.1")
+    words = ("req", "-x509", "-newkey", "ed25519", "-nodes", *subject, "-out", certificate, "-keyout", key)
+    subprocess.run(["openssl", *words], check=True, capture_output=True)
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    context.load_cert_chain(certificate, key)
+    for module in (sending, receivers):
+        monkeypatch.setattr(module, "IMPLICIT_TLS_PORT", port)
+    inbox = Mailbox(f"127.0.0.1:{port}", "", "")
+    controller = Controller(inbox, hostname="127.0.0.1", port=port, ssl_context=context)
+    controller.start()
+    email = f"email: {{to: %s, sender: etcd@example.com, server: '{inbox.server}'}}"
+    try:
+        with pytest.raises(EtcdFlowsError, match="certificate verify failed"):
+            send(tmp_path, email % "oncall@127.0.0.1")
+        monkeypatch.setenv("SSL_CERT_FILE", str(certificate))
+        send(tmp_path, email % "oncall@127.0.0.1")
+        send_through_blocks(tmp_path, email % "oncall@example.com")
+        with pytest.raises(EtcdFlowsError, match="can't use the address oncall@"):
+            send_through_blocks(tmp_path, email % "oncall@127.0.0.1")
+    finally:
+        controller.stop()
+    assert [mail.to for mail in inbox.received] == [["oncall@127.0.0.1"], ["oncall@example.com"]]
 
 
 def test_a_mail_is_sent_with_the_login_but_not_without_the_required_tls(

@@ -35,6 +35,7 @@ _OK = {"type": "boolean", "description": "Whether the exit code is 0."}
 
 #: The report of each command, in this package. That of a flow is the return type of its function.
 _REPORTS = {
+    "approve": "approve:ApprovalReport",
     "client-certificate": "client_certificate:ClientCertificateReports",
     "deploy": "deploy:DeployReport",
     "doctor": "doctor:DoctorReport",

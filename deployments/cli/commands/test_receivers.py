@@ -7,11 +7,16 @@ import click
 from deployments.cli.cluster_files import load_cluster_with_secrets
 from deployments.cli.command_builder import CommandWithProgress, cluster_argument, json_option
 from deployments.cli.output import print_report
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.monitoring import AlertReceiver
+from tasks.base.messages import Command, Message
+from tasks.base.notifications.delivery import list_notified_receivers
+from tasks.base.notifications.sending import NotAccepted, send_notification
 from tasks.base.output.blocks import Block, Headline
 from tasks.base.output.errors import ErrorDetails
+from tasks.base.output.incidents import Notification
 from tasks.base.output.report import Report
 from tasks.errors import EtcdFlowsError, InputError
-lazy from deployments.server.receivers import list_notified_receivers, send_test_message
 
 
 class ReceiverTestReport(Report):
@@ -32,6 +37,32 @@ class ReceiverTestReport(Report):
         """Yield who has accepted the message."""
         if self.accepted:
             yield Headline(f"{self.cluster}: a test message was sent to {', '.join(self.accepted)}")
+
+
+def send_test_message(cluster: Cluster, receiver: AlertReceiver) -> None:
+    """Send a message once, as a run would.
+
+    Raises:
+        EtcdFlowsError: A secret can't be read, or the receiver has not accepted the message.
+    """
+    subject = f"Test message from etcd-flows ({cluster.name})"
+    notification = Notification(
+        subject=subject,
+        body=f"{cluster.name}: this is a test of the receiver {receiver.name}. There is nothing to do.",
+        cluster=cluster.name,
+        severity="critical",
+        status="resolved",
+        id=subject,
+        is_announcement=True,
+    )
+    try:
+        send_notification(receiver, notification)
+    except NotAccepted as error:
+        raise EtcdFlowsError(
+            Message(f"the receiver {receiver.name} did not accept the test message: ", error.message),
+            state="it would get no message about a fault either",
+            remedy=Message("correct it in the cluster file, then run: ", Command("test-receivers", cluster=cluster)),
+        ) from None
 
 
 @click.command("test-receivers", cls=CommandWithProgress, examples=("prod-a",))

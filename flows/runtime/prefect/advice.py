@@ -7,7 +7,7 @@
 3. If the run's cluster has deployments, that is :meth:`DeployedCluster.format_message`: a command becomes a deployment
    to run, and an option a field of its form. Otherwise, it is the command line that a terminal shows.
 
-Files on hosts, and the reports and errors that callers get, keep their command lines.
+Messages to receivers, files on hosts, and the reports and errors that callers get, keep their command lines.
 """
 
 import os
@@ -47,6 +47,15 @@ class DeployedCluster:
     def format_message(self, message: Wording) -> str:
         """Return a message with deployments instead of this cluster's commands, and parameters instead of options."""
         return "".join(map(self._format_part, Message(message).parts))
+
+    def format_command_lines(self, message: Wording) -> str:
+        """Return a message whose commands have this cluster's name: the path of its file is that on one worker."""
+        return "".join(
+            str(Command(part.name, *part.words, cluster=self.name))
+            if isinstance(part, Command) and _get_file_name(part.cluster) == self.name
+            else str(part)
+            for part in Message(message).parts
+        )
 
     def _format_part(self, part: str | Command | Options) -> str:
         match part:

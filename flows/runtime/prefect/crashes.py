@@ -11,9 +11,9 @@ from prefect.events.schemas.automations import AutomationCore
 
 from flows.declarations.backups import ContinuousBackup, SnapshotBackup
 from flows.declarations.clusters import CheckCluster
-from flows.runtime.prefect.incidents import send_message_event
-from tasks.base.output.events import build_message_payload
-from tasks.base.output.incidents import REMINDER_INTERVAL, IncidentKey, IncidentKind
+from flows.runtime.prefect.incidents import publish_news
+from tasks.base.output.incidents import REMINDER_INTERVAL, IncidentKey, IncidentKind, News
+from tasks.base.run import current_run
 
 CRASH_KIND = IncidentKind("A run of etcd-flows crashed", "A run of etcd-flows works again")
 #: Start of the message of a run whose worker was lost.
@@ -29,8 +29,8 @@ def publish_end_of_crashes(client: SyncPrefectClient, run: FlowRun, flow_name: s
     if flow_name not in FREQUENT_FLOWS or not _was_crash_reported(client, run, flow_name):
         return
     text = f"{cluster}: resolved. {flow_name} runs again."
-    payload = build_message_payload(cluster, IncidentKey("crash", flow_name), CRASH_KIND, text, is_end=True)
-    send_message_event(client, "incident.resolved", cluster, CRASH_KIND.severity, payload)
+    news = News(cluster, IncidentKey("crash", flow_name), CRASH_KIND, text, is_end=True)
+    publish_news(client, "incident.resolved", news, current_run().cluster)
     # Prefect forgets that an automation has fired when that is saved.
     offset = 0
     while page := client.read_automations(limit=200, offset=offset):

@@ -1,5 +1,6 @@
 """Links to pages of Prefect's UI."""
 
+from ipaddress import ip_address
 from urllib.parse import urlsplit, urlunsplit
 from uuid import UUID
 
@@ -19,6 +20,16 @@ def format_ui_link(ui_url: str, page: str) -> str:
     root = without_login.rstrip("/").removesuffix("/v2")
     is_cloud = (urlsplit(root).hostname or "").endswith(".prefect.cloud")
     return f"{root}/{page}" if is_cloud else f"{root}/v2/{page}"
+
+
+def is_link_for_others(url: str) -> bool:
+    """Whether a link can work on another machine, as one in a message has to."""
+    host = urlsplit(url).hostname or "localhost"
+    try:
+        address = ip_address(host)
+    except ValueError:
+        return host != "localhost"
+    return not (address.is_loopback or address.is_unspecified)
 
 
 def format_relative_link(markdown: str, page: str) -> str:

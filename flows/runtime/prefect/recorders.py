@@ -30,6 +30,8 @@ SUPERSEDED_STATE = "Superseded"
 FIRST_RECORDER_TAG = "first-recorder"
 #: Tag of the checks that the watcher starts, and of the repairs that checks start.
 SERVICE_TAG = "started-by-service"
+#: Label of such a check: when the watcher first saw the lost members, in ISO 8601.
+FAULT_SINCE_LABEL = "etcd-flows.fault-since"
 #: Seconds between two looks for a newer run.
 _POLL_SECONDS = 20.0
 

@@ -5,8 +5,11 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from datetime import datetime
+from functools import partial
 from typing import Any
 from uuid import UUID, uuid4
 
@@ -18,6 +21,7 @@ from prefect.client.schemas.sorting import TaskRunSort
 from prefect.context import FlowRunContext
 from prefect.events import emit_event
 from prefect.events.filters import EventFilter
+from prefect.exceptions import PrefectException
 from prefect.runtime import flow_run
 from prefect.settings import get_current_settings
 
@@ -25,9 +29,10 @@ from flows.declarations.options import SHARED_DEPLOYMENT_TAG
 from flows.runtime.overview_line import LinePart, LineSubject, OverviewWriter
 from flows.runtime.prefect.advice import DeployedCluster
 from flows.runtime.prefect.graph import TaskGraph
-from flows.runtime.prefect.incidents import apply_check_results
+from flows.runtime.prefect.incidents import apply_check_results, publish_news, read_incidents
 from flows.runtime.prefect.links import OVERVIEW_PAGE_TITLE, format_ui_link
 from flows.runtime.prefect.logs import STEP_LOGGER_NAME, write_run_log
+from flows.runtime.prefect.message_queue import open_shared_queue
 from flows.runtime.prefect.overview import (
     append_overview_link,
     find_overview_page,
@@ -35,10 +40,12 @@ from flows.runtime.prefect.overview import (
     read_line_part,
     update_line,
 )
-from flows.runtime.prefect.recorders import is_unattended
+from flows.runtime.prefect.recorders import FAULT_SINCE_LABEL, is_unattended
 from flows.runtime.prefect.snapshot_list import update_snapshots
 from tasks.base.messages import Wording
-from tasks.base.output.incidents import CheckResults
+from tasks.base.notifications.delivery import deliver_messages
+from tasks.base.output.events import publish_event
+from tasks.base.output.incidents import CheckResults, News, QueuedMessage
 from tasks.base.output.plain import format_plain
 from tasks.base.output.progress import (
     UNLOGGED_KINDS,
@@ -51,9 +58,12 @@ from tasks.base.output.progress import (
 from tasks.base.output.snapshot_list import SnapshotList
 from tasks.base.output.units import plural
 from tasks.base.run import Pending, Run, TaskCall, current_run
+from tasks.machines.parallel import start_in_daemon_thread
 
 #: Label of a run with the name of the user who has started it; docs/units/nginx-prefect.conf sets it.
 VERIFIED_USER_LABEL = "etcd-flows.user"
+#: Seconds for which a run of a deployment repeats a new message. After that, the watcher and later runs do.
+DELIVERY_PATIENCE_SECONDS = 60.0
 _LEVELS = {"warning": logging.WARNING, "failed": logging.ERROR, "start": logging.DEBUG}
 
 
@@ -63,6 +73,8 @@ class PrefectRun(Run, OverviewWriter):
     Args:
         deployed_cluster: Its cluster, if that has deployments.
     """
+
+    has_incidents = True
 
     def __init__(self, deployed_cluster: DeployedCluster | None = None) -> None:
         super().__init__()
@@ -76,9 +88,14 @@ class PrefectRun(Run, OverviewWriter):
         if context and context.flow_run and context.flow_run.deployment_id:
             self.deployed, self.is_attended = True, not is_unattended(context.flow_run)
             self.verified_user = str(context.flow_run.labels.get(VERIFIED_USER_LABEL, ""))
+            with suppress(ValueError):
+                self.fault_since = datetime.fromisoformat(
+                    str(context.flow_run.labels.get(FAULT_SINCE_LABEL))
+                ).astimezone()
         self.attempt = flow_run.run_count or 1
         self._outbox = ArtifactOutbox()
         self._graph = TaskGraph()
+        self._deliveries: list[Future[bool]] = []
 
     @property
     def overview_url(self) -> str:
@@ -136,6 +153,10 @@ class PrefectRun(Run, OverviewWriter):
         """Show commands as deployments and options as parameters, if the run's cluster has deployments."""
         return self._deployed_cluster.format_message(message) if self._deployed_cluster else str(message)
 
+    def format_command_lines(self, message: Wording) -> str:
+        """Name the cluster as its deployments do, if it has any."""
+        return self._deployed_cluster.format_command_lines(message) if self._deployed_cluster else str(message)
+
     def publish_snapshots(self, snapshots: SnapshotList) -> None:
         """Replace the page with a cluster's snapshots, and the choices in its forms."""
         self._outbox.add_request(f"{snapshots.cluster}: snapshots", lambda client: update_snapshots(client, snapshots))
@@ -149,10 +170,62 @@ class PrefectRun(Run, OverviewWriter):
 
     def report_checks(self, results: CheckResults) -> None:
         """Send the results as the artifacts are sent: in order, and again until the API is available."""
+        self._report(lambda client: apply_check_results(client, results, self.cluster, self.url))
+
+    def report_news(self, news: News, *, is_patient: bool = True) -> None:
+        """Send it in order with the results of checks."""
+        if self.deployed:
+            self._report(lambda client: publish_news(client, "notice", news, self.cluster), is_patient=is_patient)
+        else:
+            publish_event("notice", news.cluster, news.to_payload())
+
+    def _report(self, request: Callable[[SyncPrefectClient], None], *, is_patient: bool = True) -> None:
+        """Make a request that may queue messages, and then deliver all that are waiting."""
+        deliver = partial(self._deliver, DELIVERY_PATIENCE_SECONDS if is_patient and self.deployed else 0)
+
+        def request_and_deliver(client: SyncPrefectClient) -> None:
+            request(client)
+            # Its own thread: a receiver that does not answer must not hold up the next result.
+            running = [delivery for delivery in self._deliveries if not delivery.done()]
+            self._deliveries = [*running, start_in_daemon_thread(deliver, "delivery")]
+
         outbox = ArtifactOutbox() if self._ended.is_set() else self._outbox
-        outbox.add_request(f"incidents {uuid4()}", lambda client: apply_check_results(client, results, self.url))
+        outbox.add_request(f"incidents {uuid4()}", request_and_deliver)
         if outbox is not self._outbox:
             outbox.close(wait=self.deployed)
+            self.wait_for_delivery()
+
+    def _deliver(self, patience_seconds: float) -> bool:
+        """Return whether no message is left."""
+        if not (self.cluster and self.cluster.receivers):
+            return True
+        with suppress(httpx.HTTPError, PrefectException), open_shared_queue(self.cluster.name) as queue:
+            return not deliver_messages(queue, self.cluster, patience_seconds)
+        return False
+
+    def has_open_incident(self, event: str) -> bool:
+        """Ask the API; False if that fails."""
+        with (
+            suppress(httpx.HTTPError, PrefectException),
+            get_client(sync_client=True, httpx_settings={"timeout": API_TIMEOUT_SECONDS}) as client,
+        ):
+            incidents = read_incidents(client, self.cluster.name) if self.cluster else ()
+            return any(incident.key.event == event for incident in incidents)
+        return False
+
+    def read_waiting_messages(self) -> list[QueuedMessage]:
+        """Ask the API; none if that fails."""
+        if self.cluster:
+            with suppress(httpx.HTTPError, PrefectException), open_shared_queue(self.cluster.name) as queue:
+                return queue.read()
+        return []
+
+    def wait_for_delivery(self) -> bool:
+        """Wait for the API as :meth:`close` does, and for the receivers up to :data:`DELIVERY_PATIENCE_SECONDS`."""
+        if not self._outbox.flush(wait=self.deployed):
+            return False
+        are_delivered = [delivery.result() for delivery in self._deliveries]
+        return not are_delivered or are_delivered[-1]
 
     def find_last_event(self, event: str, resource: Mapping[str, str]) -> str:
         """Ask the API. If that fails, return this run's id: a repeated message is better than a missing one."""
@@ -165,13 +238,14 @@ class PrefectRun(Run, OverviewWriter):
         return str(events[0].id) if events else ""
 
     def close(self) -> None:
-        """Send the remaining artifacts.
+        """Send the remaining artifacts and messages.
 
         A run of a deployment waits until the API is available, since its result would be lost otherwise. A run from the
         command line, which prints its result, waits for :data:`OUTBOX_FLUSH_SECONDS`.
         """
         super().close()
-        self._outbox.close(wait=self.deployed)
+        if self._outbox.close(wait=self.deployed):
+            self.wait_for_delivery()
 
 
 @contextmanager
@@ -250,15 +324,26 @@ class ArtifactOutbox:
             self._waiting[key] = request
             self._changed.notify_all()
 
-    def close(self, *, wait: bool) -> None:
-        """Wait until everything is sent, at most for :data:`OUTBOX_FLUSH_SECONDS` unless ``wait`` is set."""
+    def flush(self, *, wait: bool) -> bool:
+        """Wait until everything is sent, at most for :data:`OUTBOX_FLUSH_SECONDS` unless ``wait`` is set.
+
+        Returns:
+            Whether everything is sent.
+        """
         with self._changed:
             if not self._changed.wait_for(lambda: not self._waiting, OUTBOX_FLUSH_SECONDS):
                 left = f"Prefect's API is not available: {plural(len(self._waiting), 'report')} of this run not sent"
                 emit("warning", f"{left}{'; waiting for the API' if wait else ''}")
                 self._changed.wait_for(lambda: not (wait and self._waiting))
+            return not self._waiting
+
+    def close(self, *, wait: bool) -> bool:
+        """As :meth:`flush`; nothing is sent afterwards."""
+        with self._changed:
+            is_sent = self.flush(wait=wait)
             self._closed = True
             self._changed.notify_all()
+            return is_sent
 
     def _send_all(self) -> None:
         if not self._wait():

@@ -10,41 +10,53 @@ typed, unless the documented proxy replaces them.
 
 import uuid
 from datetime import UTC, datetime, timedelta
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 from uuid import UUID
 
 import httpx
 from prefect.client.orchestration import SyncPrefectClient, get_client
 from prefect.client.schemas.objects import State
 from prefect.exceptions import Pause
-from prefect.input import RunInput, keyset_from_base_key, read_flow_run_input
+from prefect.input import RunInput, create_flow_run_input, keyset_from_base_key, read_flow_run_input
 from prefect.runtime import flow_run
 from prefect.states import Paused
 from pydantic import Field, create_model
 
 from flows.runtime.approval_model import Approval, ApprovalNeeded
-from flows.runtime.prefect.incidents import send_message_event
+from flows.runtime.notifications import APPROVAL_KIND
+from flows.runtime.prefect.links import is_link_for_others
 from flows.runtime.prefect.run import API_RETRY_SECONDS, describe_overview_page
 from flows.runtime.prefect.schedules import format_late_start
+from tasks.base.messages import Command
 from tasks.base.output.artifacts import artifact_key, format_artifact
 from tasks.base.output.blocks import Block, Notes, Text
-from tasks.base.output.events import build_message_payload
-from tasks.base.output.incidents import IncidentKey, IncidentKind
+from tasks.base.output.incidents import IncidentKey, News
 from tasks.base.output.markdown import escape_markdown
-from tasks.base.output.plain import format_state_message
+from tasks.base.output.plain import format_plain, format_state_message
 from tasks.base.output.progress import emit
 from tasks.base.output.units import plural
 from tasks.base.polling import NO_TIMEOUT, poll_for
 from tasks.base.run import current_run
 from tasks.errors import to_single_line
 from tasks.machines.plans.model import Plan
-from tasks.machines.plans.render import render_plan_cost
+from tasks.machines.plans.render import render_plan, render_plan_cost
 
 #: Name of the state of a run that waits for approval, and of Prefect's event about it.
 AWAITING_APPROVAL_STATE = "AwaitingApproval"
 #: Start of a run's name from the time that it waits until it runs again, when Prefect names it anew. If it is cancelled
 #: with such a name, it was rejected. A tag would not do: events have the tags that the server has cached for minutes.
 NOT_APPROVED_PREFIX = "not approved: "
+#: Name of the cancelled state of a run whose plan was rejected.
+REJECTED_STATE = "Rejected"
+#: Added to the key of a form's response, the key of the run's input that has the :class:`PlanText`.
+PLAN_TEXT_SUFFIX = "-plan"
+
+
+class PlanText(NamedTuple):
+    """What `approve` shows in a terminal, in place of the form."""
+
+    cluster: str
+    lines: list[str]
 
 
 class ApprovalForm(RunInput):
@@ -63,16 +75,17 @@ def suspend_until_approved(needed: ApprovalNeeded) -> NoReturn:
         Pause: Ends the run's process.
     """
     deadline = datetime.now(UTC) + timedelta(seconds=needed.asked.timeout_seconds)
-    emit(
-        "info",
-        "\n".join(filter(None, (_describe_how_to_approve(deadline, current_run().url), describe_overview_page()))),
-    )
+    command = Command("approve", str(flow_run.id), cluster=str(flow_run.parameters["cluster"]))
+    how_to_approve = _describe_how_to_approve(deadline, command, current_run().url)
+    emit("info", "\n".join(filter(None, (how_to_approve, describe_overview_page()))))
+    message = format_approval_message(needed.plan, deadline, command, current_run().url)
+    # Before the state is set: a heartbeat of this process after that would make the waiting run look lost.
+    news = News(needed.plan.cluster, IncidentKey("notice", needed.plan.flow), APPROVAL_KIND, message)
+    current_run().report_news(news, is_patient=False)
     for _ in poll_for(NO_TIMEOUT, interval=API_RETRY_SECONDS):
         try:
             with get_client(sync_client=True) as client:
-                state = _suspended(client, needed, deadline)
-                if state and state.name == AWAITING_APPROVAL_STATE:
-                    _send_notice(client, needed.plan, str(state.message))
+                state = _suspended(client, needed, deadline, message)
         except httpx.HTTPError:
             state = None
         if state is not None:
@@ -80,14 +93,9 @@ def suspend_until_approved(needed: ApprovalNeeded) -> NoReturn:
     raise Pause(state=state)
 
 
-def _send_notice(client: SyncPrefectClient, plan: Plan, text: str) -> None:
-    """Prefect's own event about the state does not name the cluster, whose receivers are to get the message."""
-    kind = IncidentKind("An etcd-flows run is waiting for approval", "", "critical")
-    payload = build_message_payload(plan.cluster, IncidentKey("notice", plan.flow), kind, text)
-    send_message_event(client, "notice", plan.cluster, kind.severity, payload)
-
-
-def _suspended(client: SyncPrefectClient, needed: ApprovalNeeded, deadline: datetime) -> State[Any] | None:
+def _suspended(
+    client: SyncPrefectClient, needed: ApprovalNeeded, deadline: datetime, message: str
+) -> State[Any] | None:
     """The state of the suspended run; None if it is being cancelled, which ends this process."""
     run = UUID(str(flow_run.id))
     stored_run = client.read_flow_run(run)
@@ -99,10 +107,14 @@ def _suspended(client: SyncPrefectClient, needed: ApprovalNeeded, deadline: date
     keys = keyset_from_base_key(f"approval-{uuid.uuid4().hex}")
     form = _build_form(needed)
     form.save(keys)
+    requester = needed.asked.requested_by and f"Requested by {needed.asked.requested_by}"
+    blocks = [Notes([to_single_line(note) for note in (needed.why_again, requester, needed.asked.reason) if note])]
+    lines = format_plain([*blocks, *render_plan(needed.plan)]).splitlines()
+    create_flow_run_input(keys["response"] + PLAN_TEXT_SUFFIX, [*PlanText(needed.plan.cluster, lines)], run)
     client.update_flow_run(run, name=NOT_APPROVED_PREFIX + stored_run.name.removeprefix(NOT_APPROVED_PREFIX))
     state: State[Any] = Paused(
         name=AWAITING_APPROVAL_STATE,
-        message=format_approval_message(needed.plan, deadline, current_run().url),
+        message=message,
         pause_expiration_time=deadline,
         reschedule=True,
         pause_key=needed.question,
@@ -177,15 +189,16 @@ def format_approval_dialog(plan: Plan, why_again: str, requested_by: str = "") -
     return "\n".join(parts)
 
 
-def format_approval_message(plan: Plan, deadline: datetime, run_url: str) -> str:
+def format_approval_message(plan: Plan, deadline: datetime, command: Command, run_url: str) -> str:
     """Return the message of a waiting run's state, which is also the text of the notification.
 
     Args:
+        command: Shows the plan, and how to approve it.
         run_url: The page of the run; empty if it is unknown.
     """
     notes = Notes([to_single_line(note) for note in plan.notes], label="note")
-    blocks = [*render_plan_cost(plan), *_render_phases(plan), notes, Text(_describe_how_to_approve(deadline, run_url))]
-    return format_state_message(blocks, failed=False)
+    how_to_approve = Text(_describe_how_to_approve(deadline, command, run_url))
+    return format_state_message([*render_plan_cost(plan), *_render_phases(plan), notes, how_to_approve], failed=False)
 
 
 def _render_phases(plan: Plan) -> list[Block]:
@@ -196,10 +209,9 @@ def _render_phases(plan: Plan) -> list[Block]:
     return [Text(f"{plan.cluster}: {plan.flow} will: {phases}")]
 
 
-def _describe_how_to_approve(deadline: datetime, run_url: str) -> str:
-    page = run_url or "the page of this run"
+def _describe_how_to_approve(deadline: datetime, command: Command, run_url: str) -> str:
+    page = run_url if is_link_for_others(run_url) else "the page of this run"
     return (
         f"Waiting for approval until {deadline:%Y-%m-%d %H:%M} UTC. This plan has changed nothing, and without "
-        "approval it won't. Select Resume to approve the plan, or Cancel to reject it, in the menu at the top right of "
-        f"{page}"
+        f"approval it won't. To approve or reject it, select Resume or Cancel in the menu of {page} or run: {command!s}"
     )

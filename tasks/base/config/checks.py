@@ -389,11 +389,8 @@ def _report_receivers_problems(context: ConfigCheckContext) -> None:
 
 
 def _report_receiver_problems(context: ConfigCheckContext, path: KeyPath, receiver: AlertReceiver) -> None:
-    if receiver.heartbeat and context.cluster.monitoring_host is None:
-        message = "only the Alertmanager on a monitoring host sends heartbeats"
-        context.add_problem((*path, "heartbeat"), message, "leave it out", "warning")
-    elif receiver.heartbeat and "severity" in receiver.model_fields_set:
-        message = "this has no effect: a heartbeat gets only EtcdWatchdog"
+    if receiver.heartbeat and "severity" in receiver.model_fields_set:
+        message = "this has no effect: a heartbeat gets no messages about faults"
         context.add_problem((*path, "severity"), message, "leave it out", "warning")
     integrations = ("webhook", "slack", "pagerduty", "opsgenie", "email")
     configured = [name for name in integrations if getattr(receiver, name) is not None]

@@ -265,14 +265,15 @@ class PagerDutySettings(ConfigSection):
 
 
 class OpsgenieSettings(ConfigSection):
-    """A team's integration in Opsgenie."""
+    """A team's integration in Opsgenie, or in Jira Service Management."""
 
     key: SecretReference = config_field(
         ..., "API key of the integration, by reference; it is a secret.", "env:OPSGENIE_KEY"
     )
     url: WebhookUrl = config_field(
         "https://api.opsgenie.com/",
-        "Opsgenie's API. Default: its servers in the USA.",
+        "Its API; for Jira Service Management, its successor, `https://api.atlassian.com/jsm/ops/integration/`. "
+        "Default: Opsgenie's servers in the USA.",
         "https://api.eu.opsgenie.com/",
     )
 
@@ -287,7 +288,11 @@ class EmailSettings(ConfigSection):
     password: SecretReference | None = config_field(
         None, "Password of that user, by reference. Default: none, no login.", "env:SMTP_PASSWORD"
     )
-    tls: bool = config_field(True, "Whether to require STARTTLS. Default: true, since alerts name your hosts.", False)
+    tls: bool = config_field(
+        True,
+        "Whether to require STARTTLS; port 465 always has TLS. Default: true, since alerts name your hosts.",
+        False,
+    )
 
 
 class AlertReceiver(ConfigSection):
@@ -301,8 +306,8 @@ class AlertReceiver(ConfigSection):
     )
     heartbeat: bool = config_field(
         False,
-        "Whether this is an external heartbeat service: it gets only EtcdWatchdog, every few minutes, and notifies "
-        "you when that stops. Default: false.",
+        "Whether this is an external heartbeat service, which notifies you when its calls stop. Each check calls it "
+        "while backups and messages work; Alertmanager, every few minutes. Default: false.",
         True,
     )
     webhook: WebhookSettings | None = config_field(

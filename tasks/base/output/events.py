@@ -112,7 +112,7 @@ EVENT_DESCRIPTIONS: Mapping[EventName, tuple[str, str]] = {
     ),
     "incident.opened": ("a check fails for the first time, for another cause, or still after a day", _MESSAGE),
     "incident.resolved": ("the check of an open incident has passed", _MESSAGE),
-    "notice": ("a plan waits for approval", _MESSAGE),
+    "notice": ("a plan waits for approval, or a restore or a repair has ended", _MESSAGE),
 }
 
 
@@ -143,6 +143,8 @@ QUORUM_INCIDENT = IncidentKey("cluster.unhealthy", "quorum")
 INCIDENT_LABEL = "etcd-flows.incident"
 #: Label of the resource of an event with a message.
 SEVERITY_LABEL = "etcd-flows.severity"
+#: Likewise: who sends it to the receivers of the cluster file, `run` or `server`.
+SENDER_LABEL = "etcd-flows.sender"
 
 
 def publish_event(event: EventName, cluster_name: str, payload: Mapping[str, Any]) -> None:
@@ -169,7 +171,7 @@ def make_fault(
         state: What the fault has left behind.
         severity: None for that of its kind.
     """
-    format_message, kind = current_run().format_message, INCIDENT_KINDS[event]
+    format_message, kind = current_run().format_command_lines, INCIDENT_KINDS[event]
     lines = [f"State: {format_message(state)}"] if state else []
     advice = "\n".join([*lines, f"What to do: {format_message(next_step)}"])
     kind = kind._replace(severity=severity or kind.severity)
@@ -244,15 +246,6 @@ def _walk(error: EtcdFlowsError) -> Iterator[EtcdFlowsError]:
     yield error
     for cause in error.causes:
         yield from _walk(cause)
-
-
-def build_message_payload(
-    cluster_name: str, key: IncidentKey, kind: IncidentKind, text: str, *, is_end: bool = False
-) -> dict[str, str]:
-    """Return the payload of an event with a message. ``fault`` and ``about`` together identify the incident."""
-    subject = " ".join(filter(None, (key.check, key.subject)))
-    about = f"{cluster_name}, {subject}" if subject else cluster_name
-    return {"title": kind.end_title if is_end else kind.title, "text": text, "about": about, "fault": kind.title}
 
 
 def describe_resource(cluster_name: str, severity: Severity | None = None) -> dict[str, str]:

@@ -19,7 +19,8 @@ REMINDER_INTERVAL = timedelta(hours=23)
 #: An incident is stored in a variable of Prefect, which holds 5000 characters of JSON.
 _MAX_SUMMARY_LENGTH, _MAX_CAUSES = 200, 20
 
-Severity = Literal["warning", "critical"]
+#: From the lowest to the highest.
+Severity = Literal["info", "warning", "critical"]
 
 
 class IncidentKey(NamedTuple):
@@ -44,6 +45,72 @@ class IncidentKind(NamedTuple):
     severity: Severity = "warning"
 
 
+class Notification(BaseModel, frozen=True):
+    """A message as receivers get it. The fields are those of a webhook's JSON, except the last one.
+
+    Attributes:
+        id: The same in all messages about an incident.
+        is_announcement: Whether it is for all receivers, and is news even if no message with its id came before.
+    """
+
+    subject: str
+    body: str
+    cluster: str
+    severity: Severity
+    status: Literal["open", "resolved"]
+    id: str
+    is_announcement: bool = False
+
+
+class QueuedMessage(BaseModel, frozen=True):
+    """A message that one receiver has yet to accept.
+
+    Attributes:
+        key: Identifies it in its queue.
+        refusal: Why the last attempt has failed; empty if there was none.
+    """
+
+    key: str
+    receiver: str
+    queued: datetime
+    notification: Notification
+    refusal: str = ""
+
+
+class News(NamedTuple):
+    """What there is to say about an incident, to receivers and in an event."""
+
+    cluster: str
+    key: IncidentKey
+    kind: IncidentKind
+    text: str
+    is_end: bool = False
+    is_announcement: bool = False
+
+    def to_payload(self) -> dict[str, str]:
+        """Return the payload of its event. ``fault`` and ``about`` together identify the incident."""
+        subject = " ".join(filter(None, (self.key.check, self.key.subject)))
+        return {
+            "title": self.kind.end_title if self.is_end else self.kind.title,
+            "text": self.text,
+            "about": f"{self.cluster}, {subject}" if subject else self.cluster,
+            "fault": self.kind.title,
+        }
+
+    def to_notification(self) -> Notification:
+        """Return the message, with the subject and the id that Prefect's server would make of the event."""
+        payload = self.to_payload()
+        return Notification(
+            subject=f"{payload['title']} ({payload['about']})",
+            body=self.text,
+            cluster=self.cluster,
+            severity=self.kind.severity,
+            status="resolved" if self.is_end else "open",
+            id=f"{payload['fault']} ({payload['about']})",
+            is_announcement=self.is_announcement,
+        )
+
+
 @dataclass(frozen=True)
 class Fault:
     """A check that has failed.
@@ -53,6 +120,8 @@ class Fault:
         advice: The further lines of the message, with the remedy.
         cause: A digest that tells this fault from another one that fails the same check.
         symptom_of: The starts of the keys of incidents that explain it. While one is open, this opens none.
+        since: When it was first seen, if that was before the check.
+        explained_for: It is only recorded, without a message, until it has lasted this long.
     """
 
     key: IncidentKey
@@ -61,6 +130,8 @@ class Fault:
     advice: str
     cause: str = ""
     symptom_of: Collection[tuple[str, ...]] = ()
+    since: datetime | None = None
+    explained_for: timedelta = timedelta(0)
 
 
 @dataclass(frozen=True)
@@ -83,7 +154,8 @@ class OpenIncident(BaseModel, frozen=True):
     """An open incident, as it is stored.
 
     Attributes:
-        causes: Those that have been reported.
+        opened: When the fault was first seen.
+        causes: Those that have been reported; none while the fault is still explained.
     """
 
     cluster: str
@@ -96,7 +168,7 @@ class OpenIncident(BaseModel, frozen=True):
 
 
 class IncidentChange(NamedTuple):
-    """A message to send, and the incident afterwards."""
+    """The incident afterwards, and the message to send; empty for none."""
 
     incident: OpenIncident
     text: str
@@ -115,18 +187,23 @@ def plan_incident_changes(incidents: Iterable[OpenIncident], results: CheckResul
         earlier = open_incidents.get(key)
         if earlier is None and any(_starts_with(other, fault.symptom_of) for other in (*open_incidents, *faults)):
             continue
-        if earlier is None:
+        if earlier is None or not earlier.causes:
+            opened = earlier.opened if earlier else min(fault.since or now, now)
+            is_explained = now - opened < fault.explained_for
             incident = OpenIncident(
                 cluster=results.cluster,
                 key=key,
                 kind=fault.kind,
                 summary=summary,
-                opened=now,
+                opened=opened,
                 reported=now,
-                causes=(fault.cause,),
+                causes=() if is_explained else (fault.cause,),
             )
-            yield IncidentChange(incident, text)
-        elif fault.cause not in earlier.causes or now - earlier.reported >= REMINDER_INTERVAL:
+            text += f"\nSince: {format_time(opened.timestamp())}" if opened < now else ""
+            yield IncidentChange(incident, "" if is_explained else text)
+        elif now - earlier.reported >= REMINDER_INTERVAL or (
+            fault.cause not in earlier.causes and not fault.explained_for  # a run that deals with it is no new cause
+        ):
             causes = tuple(dict.fromkeys((fault.cause, *earlier.causes)))[:_MAX_CAUSES]
             incident = earlier.model_copy(update={"summary": summary, "reported": now, "causes": causes})
             yield IncidentChange(incident, f"{text}\nSince: {format_time(earlier.opened.timestamp())}")
@@ -135,7 +212,7 @@ def plan_incident_changes(incidents: Iterable[OpenIncident], results: CheckResul
         if has_passed and now >= incident.reported:  # a slow run may have looked before the fault
             lasted = format_duration((now - incident.opened).total_seconds())
             text = f"{results.cluster}: resolved after {lasted}. The fault was: {incident.summary}"
-            yield IncidentChange(incident, text, is_end=True)
+            yield IncidentChange(incident, text if incident.causes else "", is_end=True)
 
 
 def _starts_with(key: IncidentKey, starts: Iterable[tuple[str, ...]]) -> bool:

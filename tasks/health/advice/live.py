@@ -26,7 +26,7 @@ from tasks.health.advice.renewal import lacks_ca_key, read_next_rotation_stage
 from tasks.machines.etcd.members import cluster_with_running_settings
 from tasks.machines.etcd.quota import get_running_quota, is_database_full
 from tasks.machines.etcd.tasks import get_member_metrics, has_revision
-from tasks.machines.hosts.lock import BACKUP_FLOW_NAMES, read_lock_owners
+from tasks.machines.hosts.lock import BACKUP_FLOW_NAMES, LockOwner, read_lock_owners
 from tasks.machines.parallel import ErrorsByHost
 from tasks.machines.preflight.run import blocked_peer_findings
 
@@ -158,16 +158,22 @@ def add_lock_owner(evidence: Evidence) -> Evidence:
     """Add the other run that is changing the hosts, unless the cluster is healthy anyway."""
     if evidence.lock_owner or diagnose(evidence).is_healthy:
         return evidence
-    return replace(evidence, lock_owner=find_lock_owner(evidence.state))
+    owner = _read_other_owner(evidence.state)
+    return replace(evidence, lock_owner=owner.description, lock_flow=owner.flow) if owner else evidence
 
 
 def find_lock_owner(state: ClusterState) -> str:
     """Describe the other run that is changing the hosts; empty if there is none."""
+    owner = _read_other_owner(state)
+    return owner.description if owner else ""
+
+
+def _read_other_owner(state: ClusterState) -> LockOwner | None:
     owners, _ = read_lock_owners(state.cluster.with_only_hosts(state.facts).hosts)
     for owner in owners.values():
         if owner and owner.flow not in BACKUP_FLOW_NAMES and owner.run != current_run().id:
-            return owner.description
-    return ""
+            return owner
+    return None
 
 
 def require_healthy_cluster(state: ClusterState) -> Quorum:

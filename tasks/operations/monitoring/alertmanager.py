@@ -18,6 +18,7 @@ from tasks.base.config.monitoring import (
     WebhookSettings,
 )
 from tasks.base.config.secrets import SecretRef
+from tasks.base.notifications.sending import IMPLICIT_TLS_PORT
 from tasks.operations.monitoring.actions import MonitoringConfigFile, secret_config_file
 from tasks.operations.monitoring.programs import ALERTMANAGER, render_managed_yaml
 from tasks.operations.monitoring.shared_host import parse_alertmanager_fragment, shared_host_settings
@@ -32,7 +33,12 @@ _QUORUM_LOSS_SYMPTOMS = (
     *("EtcdMemberDown", "EtcdNoLeader", "EtcdLeaderChangesOften", "EtcdProposalsFail", "EtcdProposalsPending"),
     *("EtcdRequestsFail", "EtcdRequestsSlow", "EtcdPeersSlow"),
 )
-
+#: Alertmanager's default is empty. Slack would read <!channel> and links in a label that a host has reported.
+_SLACK_TEXT = (
+    '{{ range .Alerts }}{{ printf "%s. %s" .Annotations.summary .Annotations.description'
+    ' | reReplaceAll "&" "&amp;" | reReplaceAll "<" "&lt;" | reReplaceAll ">" "&gt;" }}\n'
+    "{{ with .Annotations.runbook_url }}Runbook: {{ . }}\n{{ end }}{{ end }}"
+)
 
 #: Labels that identify an alert's subject. A critical alert inhibits only warnings about the same subject.
 ALERT_SUBJECT_LABELS = ("member", "store", "certificate", "grpc_service", "grpc_method", "To")
@@ -129,7 +135,7 @@ def _build_receiver(cluster_name: str, receiver: AlertReceiver) -> dict[str, Any
         configs: dict[str, Any] = {"webhook_configs": [webhook]}
     elif isinstance(integration, SlackSettings):
         url = {"api_url_file": _secret_path(cluster_name, receiver, "url")}
-        configs = {"slack_configs": [{**common_settings, **url, "channel": integration.channel}]}
+        configs = {"slack_configs": [{**common_settings, **url, "channel": integration.channel, "text": _SLACK_TEXT}]}
     elif isinstance(integration, PagerDutySettings):
         severity = "{{ with .CommonLabels.severity }}{{ . }}{{ else }}critical{{ end }}"
         key = {"routing_key_file": _secret_path(cluster_name, receiver, "key")}
@@ -144,7 +150,9 @@ def _build_receiver(cluster_name: str, receiver: AlertReceiver) -> dict[str, Any
 
 
 def _build_email_config(cluster_name: str, receiver: AlertReceiver, mail: EmailSettings) -> dict[str, Any]:
-    config = {"to": mail.to, "from": mail.sender, "smarthost": mail.server, "require_tls": mail.tls}
+    # On that port, Alertmanager starts with TLS; its `require_tls` means STARTTLS, which no server offers there.
+    needs_starttls = mail.tls and not mail.server.endswith(f":{IMPLICIT_TLS_PORT}")
+    config = {"to": mail.to, "from": mail.sender, "smarthost": mail.server, "require_tls": needs_starttls}
     if mail.user:
         config |= {"auth_username": mail.user, "auth_password_file": _secret_path(cluster_name, receiver, "password")}
     return config

@@ -1,11 +1,13 @@
 """The files that enable-monitoring writes, checked by promtool and amtool as on the host."""
 
 import hashlib
+import json
 import subprocess
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
+import yaml
 
 from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
 from tasks.operations.monitoring import targets
@@ -59,6 +61,18 @@ def test_alertmanager_accepts_its_configuration(host: Path) -> None:
     process = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)
     assert process.returncode == 0, process.stdout + process.stderr
     assert "15 receivers" in process.stdout
+
+
+def test_a_message_to_slack_has_a_text_and_its_runbook(host: Path, tmp_path: Path) -> None:
+    receivers = yaml.safe_load((host / "etc/alertmanager/alertmanager.yml").read_text())["receivers"]
+    template = next(receiver["slack_configs"][0]["text"] for receiver in receivers if "slack_configs" in receiver)
+    annotations = {"summary": "It is down", "description": "<!channel> & more", "runbook_url": "https://wiki/#down"}
+    (tmp_path / "data.json").write_text(json.dumps({"alerts": [{"annotations": annotations}]}))
+    (tmp_path / "none.tmpl").touch()
+    options = ("--template.glob=none.tmpl", "--template.data=data.json", f"--template.text={template}")
+    argv = [str(require_program("amtool")), "template", "render", *options]
+    process = subprocess.run(argv, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
+    assert process.stdout == "It is down. &lt;!channel&gt; &amp; more\nRunbook: https://wiki/#down\n", process.stderr
 
 
 @pytest.mark.parametrize(

@@ -87,8 +87,11 @@ def test_a_restore_cancelled_after_the_stop_says_that_the_cluster_is_down_and_is
     deployed.cancel(run)
     wait_until("the lock is free", lambda: not is_locked(members), 60)
     deployed.point.unlink()
-    for text in wait_for_interruption_report(deployed, on_call_webhook, run, "was cancelled; THE CLUSTER IS DOWN"):
+    headline = "was cancelled; THE CLUSTER IS DOWN"
+    *shown_in_ui, notification = wait_for_interruption_report(deployed, on_call_webhook, run, headline)
+    for text in shown_in_ui:
         assert "deployment disaster-restore/demo-disaster-restore with Cluster: demo, Plan only: on" in text
+    assert "etcd-flows disaster-restore demo --plan" in notification
     assert deployed.state(run)[0] == "CANCELLED"
     assert not members.pids(), "nothing was started since"
     second_run = deployed.restore()

@@ -39,7 +39,7 @@ class WebhookSink:
 
     def titles(self) -> list[str]:
         """Return the titles of the Slack messages."""
-        return [attachment["title"] for post in list(self.slack) for attachment in post["attachments"]]
+        return [attachment["title"] for post in list(self.slack) for attachment in post.get("attachments", ())]
 
 
 @contextmanager

@@ -1,9 +1,10 @@
-"""A webhook that receives Prefect's notifications, and the script that saves its block."""
+"""A webhook that receives notifications, and the script that saves its block."""
 
 import http.server
 import json
 import threading
 import time
+from collections.abc import Callable
 from typing import Any
 
 SAVE_BLOCK = """
@@ -15,18 +16,25 @@ CustomWebhookNotificationBlock(name="on-call", url=sys.argv[1], json_data=payloa
 
 
 class Webhook:
-    """An HTTP server on loopback that records the JSON bodies posted to it."""
+    """An HTTP server on loopback that records the JSON bodies posted to it, unless ``is_down`` makes it answer 503."""
 
     def __init__(self) -> None:
         self.bodies: list[dict[str, str]] = []
         self.arrival_times: list[float] = []  # Unix time of each body
-        bodies, arrival_times = self.bodies, self.arrival_times
+        self.refused: list[dict[str, str]] = []
+        self.is_down: Callable[[], bool] = lambda: False
+        webhook = self
 
         class Handler(http.server.BaseHTTPRequestHandler):
             def do_POST(self) -> None:
-                arrival_times.append(time.time())
-                bodies.append(json.loads(self.rfile.read(int(self.headers["content-length"]))))
-                self.send_response(200)
+                body = json.loads(self.rfile.read(int(self.headers["content-length"])))
+                if webhook.is_down():
+                    webhook.refused.append(body)
+                    self.send_response(503)
+                else:
+                    webhook.arrival_times.append(time.time())
+                    webhook.bodies.append(body)
+                    self.send_response(200)
                 self.end_headers()
 
             def log_message(self, format: str, *args: Any) -> None:

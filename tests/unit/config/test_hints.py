@@ -209,7 +209,6 @@ CONFLICTS: list[tuple[Any, ...]] = [
     (f"monitoring: {{{MONITOR}, prometheus: {{retention_time: 6m}}}}", "monitoring.prometheus.retention_time"),
     ("restore: {before_stop: [{name: a, command: x, ssh: {user: a}}]}", "restore.before_stop[0].ssh"),
     (f"{ENDPOINTS}monitoring: {{{MONITOR}}}", "monitoring.host"),
-    ("receivers: [{name: a, heartbeat: true, webhook: {url: 'https://a/'}}]", "receivers[0].heartbeat"),
     (f"{ENDPOINTS}repair: automatic", "repair"),
     (f"monitoring: {{{MONITOR}, prometheus: {{version: 2.42.0}}}}", "monitoring.prometheus.version"),
     ("monitoring: {host: {machine: a, listen_address: 10.0.0.1}}", "monitoring.host.listen_address"),

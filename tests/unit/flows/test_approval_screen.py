@@ -7,6 +7,7 @@ import pytest
 
 from flows.disaster_restore import plan_restore
 from flows.runtime.prefect.suspend import format_approval_dialog, format_approval_message
+from tasks.base.messages import Command
 from tasks.base.output.plain import format_plain
 from tasks.machines.plans.model import Plan
 from tasks.machines.plans.render import render_plan
@@ -14,6 +15,8 @@ from tasks.operations.restore.summary import summarize_restore
 from tests.support.members.member_facts import Condition
 from tests.support.restore.restores import make_restore, make_rollback, make_state
 from tests.support.screens import assert_is_screen
+
+APPROVE = Command("approve", "1", cluster="prod-a")
 
 
 def plan_rollback() -> Plan:
@@ -27,13 +30,13 @@ def test_the_dialog_is_that_in_its_file() -> None:
 
 def test_the_notification_is_that_in_its_file() -> None:
     deadline, url = datetime(2026, 12, 24, 15, 33, tzinfo=UTC), "https://prefect.example.com/v2/runs/flow-run/1"
-    message = format_approval_message(plan_rollback(), deadline, url)
+    message = format_approval_message(plan_rollback(), deadline, APPROVE, url)
     assert_is_screen(f"{message}\n", "approval-notification.txt")
 
 
 def test_the_plan_ends_with_the_lines_of_the_notification() -> None:
     plan = plan_rollback()
-    message_lines = format_approval_message(plan, datetime.now(UTC), "").split("\n  | ")
+    message_lines = format_approval_message(plan, datetime.now(UTC), APPROVE, "").split("\n  | ")
     plan_lines = [line.strip() for line in format_plain(render_plan(plan)).splitlines() if line]
     assert plan_lines[-6:-1] == message_lines[:5]  # the headline, and four lines; the last one points to a note
 

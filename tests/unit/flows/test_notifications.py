@@ -6,15 +6,15 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any
 from urllib.parse import unquote
-from uuid import uuid4
+from uuid import UUID, uuid4
 
 import pytest
 from jinja2 import StrictUndefined
 from prefect.client.schemas.objects import Flow, FlowRun
 from prefect.events import Event
-from prefect.events.actions import SendNotification
+from prefect.events.actions import CallWebhook, SendNotification
 from prefect.server.schemas.responses import FlowRunResponse
 from prefect.server.utilities.user_templates import UserTemplateEnvironment
 
@@ -33,8 +33,8 @@ from flows.snapshot_backup import snapshot_backup
 from flows.verify_snapshots import verify_snapshots
 from tasks.base.config.load import load_cluster
 from tasks.base.config.snapshots import SigningSettings
-from tasks.base.output.events import INCIDENT_KINDS, EventName, build_message_payload, describe_resource
-from tasks.base.output.incidents import IncidentKey
+from tasks.base.output.events import INCIDENT_KINDS, EventName, describe_resource
+from tasks.base.output.incidents import IncidentKey, News, Notification
 from tasks.data.snapshots.format.signing import ensure_signing_key
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import CommandFailed, EtcdFlowsError
@@ -132,7 +132,7 @@ def build_template_context() -> dict[str, Any]:
         "state": {"type": "CRASHED", "id": uuid4(), "message": "<!channel>"},
     }
     key, kind = IncidentKey("snapshot.failed", "store", "a/b"), INCIDENT_KINDS["snapshot.failed"]
-    payload = build_message_payload("prod-a", key, kind, "prod-a: <!channel>")
+    payload = News("prod-a", key, kind, 'prod-a: "<!channel>"').to_payload()
     return {
         "flow_run": FlowRunResponse.model_validate(fields),
         "flow": Flow(name="disaster-restore", labels={}),
@@ -140,25 +140,46 @@ def build_template_context() -> dict[str, Any]:
     }
 
 
-@pytest.mark.parametrize("style", get_args(MessageStyle))
-def test_each_notification_reads_only_what_its_event_has(style: MessageStyle) -> None:
+def list_actions(style: MessageStyle, blocks: list[UUID]) -> list[Any]:
     cluster = make_cluster()
     cluster = replace(cluster, snapshots=cluster.snapshots.replace(schedule="0 * * * *"))
-    send, resolve, clusters = uuid4(), uuid4(), {"prod-a": "prod-a"}
     audience = Audience(
-        name="a", pool="prod-a", style=style, is_critical_only=False, blocks=[send, resolve], clusters=clusters
+        name="a", pool="prod-a", style=style, is_critical_only=False, blocks=blocks, clusters={"prod-a": "prod-a"}
     )
-    environment, subjects = UserTemplateEnvironment(undefined=StrictUndefined), {send: set[str](), resolve: set[str]()}
-    for automation in build_automations(build_automation_specs({"prod-a": cluster}, "prod-a"), None, [audience]):
-        for action in (action for action in automation.actions if isinstance(action, SendNotification)):
-            subject, body = (
-                environment.from_string(text).render(build_template_context()) for text in (action.subject, action.body)
-            )
-            assert "prod-a" in subject
-            assert "prod-a" in body
-            assert style != "slack" or "<!channel>" not in body
-            subjects[action.block_document_id].add(subject)
+    automations = build_automations(build_automation_specs({"prod-a": cluster}, "prod-a"), None, [audience])
+    actions = (action for automation in automations for action in automation.actions)
+    return [action for action in actions if isinstance(action, SendNotification | CallWebhook)]
+
+
+def render(template: str) -> str:
+    return UserTemplateEnvironment(undefined=StrictUndefined).from_string(template).render(build_template_context())
+
+
+@pytest.mark.parametrize("style", ["text", "slack", "pagerduty", "opsgenie"])
+def test_each_notification_reads_only_what_its_event_has(style: MessageStyle) -> None:
+    critical, warning, resolve = blocks = [uuid4(), uuid4(), uuid4()]
+    subjects = {block: set[str]() for block in blocks}
+    for action in list_actions(style, blocks):
+        subject, body = render(action.subject), render(action.body)
+        assert "prod-a" in subject
+        assert "prod-a" in body
+        assert style != "slack" or "<!channel>" not in body
+        subjects[action.block_document_id].add(subject)
     if style in ("pagerduty", "opsgenie"):
-        assert {*map(unquote, subjects[resolve])} < subjects[send], "an end has the subject of its fault"
+        assert {*map(unquote, subjects[resolve])} < subjects[critical], "an end has the subject of its fault"
+        assert "No etcd backup of prod-a" in subjects[critical] - subjects[warning]
+        assert "An approval timed out (prod-a)" in subjects[warning] - subjects[critical]
     if style == "opsgenie":
         assert not any("/" in subject for subject in subjects[resolve])
+
+
+def test_a_webhook_gets_the_same_fields_from_the_server_as_from_a_run() -> None:
+    messages = [Notification.model_validate_json(render(action.payload)) for action in list_actions("json", [uuid4()])]
+    key, kind = IncidentKey("snapshot.failed", "store", "a/b"), INCIDENT_KINDS["snapshot.failed"]
+    assert News("prod-a", key, kind, 'prod-a: "<!channel>"').to_notification() in messages
+    open_ids = {message.id for message in messages if message.status == "open"}
+    assert set() < {message.id for message in messages if message.status == "resolved"} < open_ids
+    assert [message.subject for message in messages if message.cluster != "prod-a"] == [
+        "No worker of etcd-flows is running (prod-a)",
+        "A worker of etcd-flows is running again (prod-a)",
+    ]

@@ -12,7 +12,7 @@ from tasks.base.output.events import QUORUM_INCIDENT, describe_cause, make_fault
 from tasks.base.output.incidents import CheckResults, Fault, IncidentKey, OpenIncident, plan_incident_changes
 from tasks.errors import SnapshotError, StoreError
 from tasks.health.advice.evidence import Evidence, NewestBackup
-from tasks.health.incidents import build_check_results
+from tasks.health.incidents import build_check_results, describe_heartbeat_obstacle
 from tests.support.members.member_facts import Condition, make_cluster_state
 from tests.support.members.verdicts import make_result, make_verdict
 
@@ -29,7 +29,9 @@ def play(steps: Sequence[CheckResults], hours: float = 1) -> list[str]:
             incidents[incident.key] = incident
             if is_end:
                 del incidents[incident.key]
-        names = (" ".join(("-" if is_end else "+", *incident.key[1:])).strip() for incident, _, is_end in changes)
+        names = (
+            " ".join(("-" if is_end else "+", *incident.key[1:])).strip() for incident, text, is_end in changes if text
+        )
         messages.append(", ".join(names))
     return messages
 
@@ -49,7 +51,7 @@ NO_MEMBER = CheckResults("prod-a", [make_fault("snapshot.failed", "", "", check=
 def check(conditions: str, *findings: Finding, lock_owner: str = "", is_first: bool = False) -> CheckResults:
     state = make_cluster_state(*cast(list[Condition], conditions.split(", ")))
     backup = NewestBackup(stores_empty=True) if is_first else None
-    verdict = make_verdict(Evidence(state, lock_owner=lock_owner, backup=backup))
+    verdict = make_verdict(Evidence(state, lock_owner=lock_owner, lock_flow=lock_owner, backup=backup))
     results = {result.check.id: result for result in verdict.results}
     results |= {finding.check: make_result(finding.check, finding) for finding in findings}
     return build_check_results(replace(verdict, results=[*results.values()]), START, awaits_first_backup=is_first)
@@ -93,6 +95,52 @@ HISTORIES: dict[str, list[tuple[CheckResults, str]]] = {
 @pytest.mark.parametrize("history", HISTORIES.values(), ids=HISTORIES)
 def test_each_fault_and_its_end_are_reported_once(history: list[tuple[CheckResults, str]]) -> None:
     assert play([results for results, _ in history]) == [messages for _, messages in history]
+
+
+UPGRADE, RESTORE = (
+    check("runs, stopped, stopped", lock_owner=flow) for flow in ("upgrade-cluster", "disaster-restore")
+)
+OUTAGES_UNDER_LOCK = {
+    "no plan of an upgrade stops a majority": ([UPGRADE] * 3 + [check(ALL)], ["", "+ quorum", "", "- quorum"]),
+    "a restore in time": ([RESTORE, RESTORE, check(ALL), RESTORE], ["", "", "", ""]),
+    "a restore that hangs": ([RESTORE] * 5, ["", "", "", "+ quorum", ""]),
+    "a restore that is killed": ([RESTORE, check(TWO_OFF)], ["", "+ quorum"]),
+    "a restore of a reported outage": ([check(TWO_OFF), *[RESTORE] * 4], ["+ quorum", "", "", "", ""]),
+}
+
+
+@pytest.mark.parametrize(("steps", "messages"), OUTAGES_UNDER_LOCK.values(), ids=OUTAGES_UNDER_LOCK)
+def test_an_outage_is_reported_when_the_run_with_the_lock_no_longer_explains_it(
+    steps: list[CheckResults], messages: list[str]
+) -> None:
+    assert play(steps, hours=4 / 60) == messages
+
+
+def test_a_fault_lasts_from_when_it_was_first_seen() -> None:
+    verdict = make_verdict(Evidence(make_cluster_state("runs", "off", "off")))
+    (start,) = plan_incident_changes([], build_check_results(verdict, START, fault_since=START - timedelta(minutes=5)))
+    (end,) = plan_incident_changes([start.incident], replace(check(ALL), observed=START + timedelta(minutes=2)))
+    assert "resolved after 7 min" in end.text
+
+
+@pytest.mark.parametrize(
+    ("conditions", "finding", "are_faults_reported", "is_called"),
+    [
+        (ALL, DISK_OK, False, True),
+        (ALL, NO_BACKUP, True, False),
+        (ALL, Finding("warning", "backups/last-run", "it has failed"), True, False),
+        (ALL, Finding("error", "receivers", "it has no secret"), True, False),
+        (ONE_OFF, DISK_OK, True, True),
+        (ONE_OFF, DISK_OK, False, False),
+    ],
+)
+def test_the_heartbeat_needs_backups_and_that_faults_are_reported(
+    conditions: str, finding: Finding, *, are_faults_reported: bool, is_called: bool
+) -> None:
+    state = make_cluster_state(*cast(list[Condition], conditions.split(", ")))
+    verdict = replace(make_verdict(Evidence(state)), results=[make_result(finding.check, finding)])
+    results = build_check_results(verdict, START)
+    assert bool(describe_heartbeat_obstacle(verdict, results, are_faults_reported=are_faults_reported)) != is_called
 
 
 def test_a_fault_that_lasts_is_reported_again_each_day() -> None:

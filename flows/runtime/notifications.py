@@ -1,0 +1,129 @@
+"""What runs send to receivers with or without Prefect: the end of a restore or a repair, and the heartbeat."""
+
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+
+from flows.declarations.backups import DisasterRestore, RestoreKeys
+from flows.declarations.clusters import ReplaceMember
+from flows.declarations.options import FlowOptions
+from flows.runtime.requester import name_requester
+from tasks.base.config.cluster import Cluster
+from tasks.base.messages import Message, Wording
+from tasks.base.notifications.delivery import (
+    LocalQueue,
+    deliver_messages,
+    list_notified_receivers,
+    queue_notification,
+)
+from tasks.base.output.blocks import Block, Table, map_texts
+from tasks.base.output.errors import render_error
+from tasks.base.output.incidents import IncidentKey, IncidentKind, News, Notification, QueuedMessage
+from tasks.base.output.plain import format_plain
+from tasks.base.output.progress import emit
+from tasks.base.output.report import Report
+from tasks.base.run import current_run
+from tasks.errors import EtcdFlowsError, to_single_line
+lazy from tasks.base.notifications.sending import send_notification
+
+#: A run that waits for approval; its end is the announcement of the run's end.
+APPROVAL_KIND = IncidentKind("An etcd-flows run is waiting for approval", "", "critical")
+#: The flows whose end is announced, and what a message calls them.
+_ANNOUNCED_FLOWS = {
+    DisasterRestore.flow.name: "A restore of an etcd cluster",
+    RestoreKeys.flow.name: "A restore of keys",
+    ReplaceMember.flow.name: "The replacement of an etcd member",
+}
+
+
+def announce_report(cluster: Cluster, options: FlowOptions, report: Report) -> None:
+    """Announce what a restore or a repair has done and what was lost, if it has applied a plan."""
+    _announce(cluster, options, report.render(), has_failed=bool(report.exit_code))
+
+
+@contextmanager
+def notify_at_end(cluster: Cluster, options: FlowOptions) -> Iterator[None]:
+    """Announce the error that ends a restore or a repair. After any flow, send what waits on this machine."""
+    run = current_run()
+    try:
+        yield
+    except EtcdFlowsError as error:
+        is_incident = (run.has_incidents and run.has_told_fault) or (run.deployed and not run.is_attended)
+        if not is_incident:
+            _announce(cluster, options, render_error(error), has_failed=True)
+        raise
+    finally:
+        if not run.is_plan_only:
+            _warn_about_waiting(deliver_local_messages(cluster))
+
+
+def _announce(cluster: Cluster, options: FlowOptions, blocks: Iterable[Block], *, has_failed: bool) -> None:
+    run, flow = current_run(), options.flow.name
+    if flow not in _ANNOUNCED_FLOWS or "members" not in run.changed:
+        return
+    requester = name_requester(getattr(options, "requested_by", "")) or "an unnamed user"
+    reason = getattr(options, "reason", "")
+    lines = [
+        format_plain(map_texts(block, run.format_command_lines) for block in blocks if not isinstance(block, Table)),
+        to_single_line(f"Requested by {requester}: {reason}" if reason else f"Requested by {requester}"),
+        to_single_line(f"Approved by {run.approval}") if run.approval else "",
+    ]
+    title = f"{_ANNOUNCED_FLOWS[flow]} {'has failed' if has_failed else 'is complete'}"
+    kind = APPROVAL_KIND._replace(end_title=title, severity="critical" if has_failed else "info")
+    if has_failed:  # it stays open, under its own name
+        kind = kind._replace(title=title)
+    text = "\n".join(map(str, filter(None, lines)))
+    news = News(cluster.name, IncidentKey("notice", flow), kind, text, is_end=not has_failed, is_announcement=True)
+    run.report_news(news)
+    if not run.deployed:  # a command can't rely on Prefect, which may depend on the cluster that it restores
+        _queue_locally(cluster, news.to_notification())
+
+
+def _queue_locally(cluster: Cluster, notification: Notification) -> None:
+    try:
+        queue_notification(LocalQueue(cluster), cluster, notification)
+    except OSError, EtcdFlowsError:  # a full or read-only disk leaves one attempt
+        for receiver in list_notified_receivers(cluster):
+            try:
+                send_notification(receiver, notification)
+            except EtcdFlowsError as error:
+                emit("warning", Message(f"the receiver {receiver.name} was not notified: ", error.message))
+
+
+def deliver_local_messages(cluster: Cluster) -> list[QueuedMessage]:
+    """Send the messages that wait on this machine, and return those that still do."""
+    with suppress(OSError, EtcdFlowsError):  # flows also work without a state directory
+        return deliver_messages(LocalQueue(cluster), cluster)
+    return []
+
+
+def _warn_about_waiting(messages: Iterable[QueuedMessage]) -> None:
+    for message in messages:
+        if message.refusal:
+            text = f"the receiver {message.receiver} has not accepted a message: {message.refusal}"
+            emit("warning", f"{text}; the service or the next run on this machine sends it again")
+
+
+def call_heartbeats(cluster: Cluster, obstacle: Wording) -> None:
+    """At the end of a check, call the heartbeat services, unless backups fail or a message is still waiting.
+
+    Args:
+        obstacle: Why the check withholds the call; empty if it does not.
+    """
+    heartbeats = [receiver for receiver in cluster.receivers if receiver.heartbeat]
+    if not heartbeats:
+        return
+    if not obstacle and current_run().has_open_incident("snapshot.failed"):
+        obstacle = "the last backup has failed"
+    if not obstacle and (not current_run().wait_for_delivery() or deliver_local_messages(cluster)):
+        obstacle = "a receiver has not accepted its messages"
+    if obstacle:
+        emit("warning", Message("the heartbeat is not called: ", obstacle))
+        return
+    body = f"{cluster.name} is being checked and backed up, and its messages are delivered."
+    name = f"Heartbeat of etcd-flows ({cluster.name})"
+    heartbeat = Notification(subject=name, body=body, cluster=cluster.name, severity="info", status="resolved", id=name)
+    for receiver in heartbeats:
+        try:
+            send_notification(receiver, heartbeat)
+        except EtcdFlowsError as error:
+            emit("warning", Message(f"the heartbeat {receiver.name} could not be called: ", error.message))

@@ -1,0 +1,72 @@
+"""Whether a message about a fault would reach the receivers of the cluster file."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from urllib.parse import urlsplit
+
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.monitoring import AlertReceiver, OpsgenieSettings
+from tasks.base.findings import Finding
+from tasks.base.messages import Command, Message
+from tasks.base.notifications.delivery import LocalQueue
+from tasks.base.output.incidents import QueuedMessage
+from tasks.base.output.units import format_time
+from tasks.base.run import current_run
+from tasks.errors import InputError
+from tasks.health.checks.access import needs_block
+from tasks.health.model import Check, doctor_check
+from tasks.health.observe import Observation
+lazy from tasks.base.notifications.sending import check_receiver_secrets
+
+#: A receiver may refuse a message for this time, as during its restart.
+MAX_REFUSAL_TIME = timedelta(minutes=10)
+_OPSGENIE_SUCCESSOR = "https://api.atlassian.com/jsm/ops/integration/"
+
+
+def _each_receiver(observation: Observation) -> Iterator[tuple[Cluster, AlertReceiver, list[QueuedMessage]]]:
+    cluster = observation.cluster
+    if not cluster.receivers:
+        return
+    messages = current_run().read_waiting_messages()
+    with suppress(OSError):
+        messages += LocalQueue(cluster).read()
+    for receiver in cluster.receivers:
+        yield cluster, receiver, [message for message in messages if message.receiver == receiver.name]
+
+
+def receiver_finding(cluster: Cluster, receiver: AlertReceiver, waiting: Sequence[QueuedMessage]) -> Finding:
+    """Whether this process has the receiver's secrets, and the receiver accepts its messages."""
+    if needs_block(receiver) and not current_run().deployed:
+        return Finding.skipped(f"the receiver {receiver.name} is not checked: its secret is in a block of Prefect")
+    try:
+        check_receiver_secrets(receiver)
+    except InputError as error:
+        text = Message(f"the receiver {receiver.name} can't be notified: ", error.message)
+        return Finding.error(text, error.remedy or "correct that secret")
+    for message in waiting:
+        if message.refusal and datetime.now(UTC) - message.queued > MAX_REFUSAL_TIME:
+            since = format_time(message.queued.timestamp())
+            return Finding.error(
+                f"the receiver {receiver.name} has accepted no message since {since}: {message.refusal}",
+                Message("correct it, then run: ", Command("test-receivers", cluster=cluster)),
+            )
+    return Finding.ok(f"the receiver {receiver.name} has its secrets, and no overdue message")
+
+
+def _each_opsgenie(observation: Observation) -> Iterator[tuple[str, OpsgenieSettings]]:
+    return ((receiver.name, receiver.opsgenie) for receiver in observation.cluster.receivers if receiver.opsgenie)
+
+
+def _opsgenie_findings(name: str, settings: OpsgenieSettings) -> Iterator[Finding]:
+    if (urlsplit(settings.url).hostname or "").endswith(".opsgenie.com"):
+        yield Finding.warning(
+            f"the receiver {name} uses Opsgenie's API, whose last day is 2027-04-05",
+            f"move to Jira Service Management, then set its `url: {_OPSGENIE_SUCCESSOR}`",
+        )
+
+
+CHECKS = (
+    Check("receivers", _each_receiver, receiver_finding),
+    doctor_check("receivers/opsgenie", _each_opsgenie, _opsgenie_findings),
+)

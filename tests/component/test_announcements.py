@@ -1,0 +1,38 @@
+"""Without any server, a restore is announced with what it has lost, and checks call the heartbeat."""
+
+from pathlib import Path
+
+import pytest
+
+from tasks.base.config.release import DEFAULT_ETCD_VERSION
+from tests.support.etcd.loopback import NAMES, run_loopback_cluster
+from tests.support.prefect.webhooks import Webhook
+
+pytestmark = pytest.mark.component
+
+
+def test_a_rollback_is_announced_and_the_heartbeat_waits_until_that_has_arrived(etcd_release_dir: Path) -> None:
+    oncall, heartbeat = Webhook(), Webhook()
+    receivers = (
+        f"receivers:\n- {{name: oncall, severity: critical, webhook: {{url: '{oncall.url}'}}}}\n"
+        f"- {{name: alive, heartbeat: true, webhook: {{url: '{heartbeat.url}'}}}}\n"
+    )
+    with run_loopback_cluster(etcd_release_dir, DEFAULT_ETCD_VERSION, {}, receivers) as members:
+        members.etcdctl(NAMES[0], "put kept value")
+        members.run("snapshot-backup")
+        for number in range(3):
+            members.etcdctl(NAMES[0], f"put key-{number} value")
+        oncall.is_down = lambda: True
+        requester = ("--requested-by", "alice", "--reason", "bad migration")
+        members.run("disaster-restore", "--snapshot", "latest", "--confirm", "demo", *requester)
+        members.check_members()
+        assert not heartbeat.bodies
+        oncall.is_down = lambda: False
+        members.check_members()
+    (message,) = oncall.bodies
+    assert message["subject"] == "A restore of an etcd cluster is complete (demo, disaster-restore)"
+    assert "3 writes" in message["body"]
+    assert message["body"].endswith("Requested by alice: bad migration")
+    assert len(heartbeat.bodies) == 1
+    for webhook in (oncall, heartbeat):
+        webhook.server.shutdown()

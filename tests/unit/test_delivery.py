@@ -1,0 +1,123 @@
+"""A message waits until its receiver has accepted it, in order, and holds up no other receiver."""
+
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+from flows.declarations.backups import DisasterRestore
+from flows.declarations.clusters import CheckCluster
+from flows.runtime.notifications import call_heartbeats, notify_at_end
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.load import load_cluster
+from tasks.base.config.monitoring import SlackSettings
+from tasks.base.config.secrets import SecretRef
+from tasks.base.notifications import delivery
+from tasks.base.notifications.delivery import LocalQueue, deliver_messages, queue_notification
+from tasks.base.output.incidents import Notification, Severity
+from tasks.base.run import Run
+from tasks.errors import CommandFailed
+from tasks.health.checks.receivers import receiver_finding
+from tests.support.config.cluster_files import MINIMAL
+from tests.support.prefect.webhooks import Webhook
+
+
+@dataclass
+class Site:
+    cluster: Cluster
+    chat: Webhook
+    pager: Webhook
+    heartbeat: Webhook
+
+    def queue(self, *subjects: str, severity: Severity = "critical") -> None:
+        for subject in subjects:
+            message = Notification(subject=subject, body="", cluster="prod-a", severity=severity, status="open", id="")
+            queue_notification(LocalQueue(self.cluster), self.cluster, message)
+
+    def deliver(self, patience_seconds: float = 0) -> list[str]:
+        """Return the refusals of the messages that still wait."""
+        return [
+            message.refusal for message in deliver_messages(LocalQueue(self.cluster), self.cluster, patience_seconds)
+        ]
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    chat, pager, heartbeat = webhooks = Webhook(), Webhook(), Webhook()
+    file = tmp_path / "prod-a.yaml"
+    file.write_text(
+        f"{MINIMAL}pki: {{state_dir: {tmp_path}/state}}\nreceivers:\n- {{name: chat, webhook: {{url: '{chat.url}'}}}}\n"
+        f"- {{name: pager, severity: critical, webhook: {{url: '{pager.url}'}}}}\n"
+        f"- {{name: alive, heartbeat: true, webhook: {{url: '{heartbeat.url}'}}}}\n"
+    )
+    yield Site(load_cluster(file).cluster, *webhooks)
+    with ThreadPoolExecutor() as pool:
+        pool.map(lambda webhook: webhook.server.shutdown(), webhooks)
+
+
+def list_subjects(webhook: Webhook) -> list[str]:
+    return [message["subject"] for message in webhook.bodies]
+
+
+def test_a_refused_message_arrives_later_in_order_and_holds_up_no_other_receiver(site: Site) -> None:
+    site.chat.is_down = lambda: not site.chat.refused  # only the first attempt fails, so the second could overtake it
+    site.queue("fault", "end")
+    site.queue("minor", severity="warning")
+    assert site.deliver() == ["HTTP status 503", "", ""]
+    assert (list_subjects(site.chat), list_subjects(site.pager)) == ([], ["fault", "end"])
+    assert site.deliver() == []
+    assert (list_subjects(site.chat), list_subjects(site.pager)) == (["fault", "end", "minor"], ["fault", "end"])
+    assert not site.heartbeat.bodies
+
+
+def test_senders_in_parallel_send_each_message_once(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(delivery, "RETRY_SECONDS", 0.01)
+    subjects = [str(number) for number in range(8)]
+    site.chat.is_down = lambda: len(site.chat.refused) < 3
+    site.queue(*subjects, severity="warning")
+    with ThreadPoolExecutor() as pool:
+        assert list(pool.map(site.deliver, [60] * 4)) == [[]] * 4
+    assert list_subjects(site.chat) == subjects
+
+
+def test_the_heartbeat_is_withheld_while_a_message_waits(site: Site) -> None:
+    site.chat.is_down = lambda: not site.chat.refused
+    site.queue("fault")
+    call_heartbeats(site.cluster, "")
+    call_heartbeats(site.cluster, "there is no backup")
+    assert not site.heartbeat.bodies
+    call_heartbeats(site.cluster, "")
+    assert (len(site.heartbeat.bodies), list_subjects(site.chat)) == (1, ["fault"])
+
+
+def test_the_check_reports_a_receiver_that_keeps_refusing_or_lacks_its_secret(site: Site) -> None:
+    site.chat.is_down = lambda: True
+    site.queue("fault", severity="warning")
+    site.deliver()
+    (message,) = LocalQueue(site.cluster).read()
+    receiver, overdue = site.cluster.receivers[0], message.model_copy(update={"queued": message.queued - timedelta(1)})
+    assert receiver_finding(site.cluster, receiver, [message]).level == "ok"
+    assert "HTTP status 503" in str(receiver_finding(site.cluster, receiver, [overdue]).text)
+    slack = SlackSettings.model_construct(url=SecretRef("env", "NO_SUCH_URL"), channel="#etcd")
+    assert receiver_finding(site.cluster, receiver.replace(slack=slack), []).level == "error"
+
+
+@pytest.mark.parametrize("has_state_dir", [True, False])
+def test_only_a_restore_that_has_applied_its_plan_announces_its_failure(
+    site: Site, tmp_path: Path, *, has_state_dir: bool
+) -> None:
+    unusable = site.cluster.pki.replace(state_dir=tmp_path / "prod-a.yaml/state")
+    cluster = site.cluster if has_state_dir else replace(site.cluster, pki=unusable)
+    restore = DisasterRestore(requested_by="alice", reason="disks lost")
+    for options, has_applied in ((restore, False), (CheckCluster(deep=False), True), (restore, True)):
+        with Run() as run, suppress(CommandFailed), notify_at_end(cluster, options):
+            run.changed |= {"members"} if has_applied else set()
+            raise CommandFailed("etcd did not stop")
+    (message,) = site.pager.bodies
+    assert message["subject"] == "A restore of an etcd cluster has failed (prod-a, disaster-restore)"
+    assert "etcd did not stop" in message["body"]
+    assert message["body"].endswith("Requested by alice: disks lost")
