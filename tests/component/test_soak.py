@@ -5,6 +5,7 @@
 
 import os
 import random
+import re
 import time
 from collections.abc import Iterable, Iterator
 from itertools import pairwise
@@ -25,8 +26,8 @@ __all__ = ["running_s3"]
 
 MINUTES = int(os.environ.get("SOAK_MINUTES") or 20)
 SEED = int(os.environ.get("SOAK_SEED") or random.randrange(1_000_000))
-#: Only the faults whose names contain this text.
-SELECTED_FAULTS = [fault for fault in FAULTS if os.environ.get("SOAK_FAULTS", "") in fault.name]
+#: Only the faults whose names match this pattern.
+SELECTED_FAULTS = [fault for fault in FAULTS if re.search(os.environ.get("SOAK_FAULTS", ""), fault.name)]
 #: A store that was down has caught up after this time.
 CATCH_UP_SECONDS = 900
 MOMENTS_PER_FAULT = 6
@@ -71,6 +72,11 @@ def compare_moments(site: SoakSite, episodes: list[Episode], rng: random.Random)
         yield from judge.compare_moment(site, rng.choice(old_moments), episodes, rng.choice(STORE_NAMES))
 
 
+def judge_heartbeat(site: SoakSite, fault: SoakFault, cluster: str, *, is_due: bool) -> Iterable[str]:
+    """Only for a fault that stops it, since each judgement takes a check."""
+    return judge.judge_heartbeat(site, cluster, is_due=is_due) if fault.stops_heartbeat else ()
+
+
 def test_each_fault_heals_or_is_told_and_the_backups_stay_exact(etcd_release_dir: Path, running_s3: S3Server) -> None:
     if os.geteuid():
         pytest.skip(f"{NOT_RUN}only root can mount the disks that are filled")
@@ -85,6 +91,7 @@ def test_each_fault_heals_or_is_told_and_the_backups_stay_exact(etcd_release_dir
     note(f"{MINUTES} minutes; to repeat the order of the faults: make soak SEED={SEED}")
     with run_soak_site(etcd_release_dir, running_s3, rng) as site:
         collect("at the start", judge.wait_for_recorders(site))
+        collect("at the start", judge.judge_heartbeat(site, "north", is_due=True))
         usages = [measure_usage(site)]
         for fault in choose_faults(rng, deadline):
             spare_first_handover(site, fault)
@@ -97,9 +104,12 @@ def test_each_fault_heals_or_is_told_and_the_backups_stay_exact(etcd_release_dir
                 if fault.is_repaired:
                     collect(fault.name, judge.wait_for_repair(site, began))
                 time.sleep(max(0.0, ends_at - time.time()))
+                collect(fault.name, judge_heartbeat(site, fault, cluster, is_due=False))
             collect(fault.name, judge.wait_for_recorders(site))
             episodes.append(Episode(fault, cluster, began, healed=time.time()))
             collect(fault.name, judge.judge_messages(site, episodes[-1]))
+            collect(fault.name, judge.judge_flaky_receiver(site))
+            collect(fault.name, judge_heartbeat(site, fault, cluster, is_due=True))
             collect(fault.name, compare_moments(site, episodes, rng))
             collect(fault.name, judge.find_unrecorded_moments(site, episodes[-1]))
             for message in site.list_notifications(began):

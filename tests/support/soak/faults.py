@@ -45,6 +45,7 @@ class SoakFault:
         is_taken_over: Whether another recorder has to take over while it lasts.
         cluster: The cluster that it needs; empty for any.
         is_repaired: Whether the service has to replace a member.
+        stops_heartbeat: Whether no check may call the heartbeat at its end.
     """
 
     name: str
@@ -55,6 +56,7 @@ class SoakFault:
     is_taken_over: bool = False
     cluster: str = ""
     is_repaired: bool = False
+    stops_heartbeat: bool = False
 
 
 def _signal_all(pids: Iterable[int], number: signal.Signals) -> None:
@@ -219,6 +221,7 @@ FAULTS = (
         7,
         "stops",
         ExpectedMessage("No worker of etcd-flows is running", "start the service", 5),
+        stops_heartbeat=True,
     ),
     SoakFault(
         "the workers' temporary disk is full",
@@ -235,6 +238,7 @@ FAULTS = (
         _TWO_BACKUPS,
         "continues",
         ExpectedMessage("An etcd backup failed", "offsite", BACKUP_MINUTES),
+        stops_heartbeat=True,
     ),
     SoakFault(
         "the disk of the local store is full",
@@ -242,6 +246,7 @@ FAULTS = (
         _TWO_BACKUPS,
         "continues",
         ExpectedMessage("An etcd backup failed", "local", BACKUP_MINUTES),
+        stops_heartbeat=True,
     ),
     SoakFault("the members are killed", _kill_members, 0.5, "pauses"),
     SoakFault(

@@ -10,16 +10,19 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from itertools import groupby
 from pathlib import Path
 
+from deployments.server.automations import build_automation_specs
 from flows.runtime.prefect.crashes import LOST_WORKER_MESSAGE
 from tasks.base.output.events import INCIDENT_KINDS
 from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION
 from tests.support.cli.fork_server import FORK_SERVER
 from tests.support.etcd.loopback import CLI, ROOT
+from tests.support.prefect.webhooks import Webhook
 from tests.support.snapshots.real_databases import read_keys, run_restored_etcd
 from tests.support.soak.faults import SoakFault
-from tests.support.soak.site import BACKUP_MINUTES, MEMBER_COUNTS, SoakSite, note
+from tests.support.soak.site import BACKUP_MINUTES, FLAKY_PERIOD_SECONDS, MEMBER_COUNTS, SoakSite, note
 from tests.support.soak.writer import Moment
 
 #: docs/continuous-backups.md: a recorder is back within this time.
@@ -112,6 +115,48 @@ def judge_messages(site: SoakSite, episode: Episode) -> Iterator[str]:
         (subject, re.sub(r"\S*\d\S*", "N", body)) for _, subject, body in site.list_notifications(episode.began)
     )
     yield from (f"told {count} times: {text}" for text, count in texts.items() if count > 1)
+
+
+def judge_flaky_receiver(site: SoakSite) -> Iterator[str]:
+    """It gets the same messages of runs as the receiver that is always up, and those of each incident in order."""
+    deadline = time.time() + FLAKY_PERIOD_SECONDS
+    while _list_run_messages(site.flaky) != _list_run_messages(site.webhook) and time.time() < deadline:
+        time.sleep(5)
+    expected, received = _list_run_messages(site.webhook), _list_run_messages(site.flaky)
+    note(f"  flaky has {len(received)} of {len(expected)} messages, after {len(site.flaky.refused)} refusals")
+    if received != expected:
+        yield f"the flaky receiver has {received}; expected {expected}"
+
+
+def _list_run_messages(webhook: Webhook) -> list[tuple[str, str, str]]:
+    """Without repetitions, which a kill may cause, and without the incidents that Prefect's server has to report."""
+    of_server = ("No etcd backup", *(spec.subject for spec in build_automation_specs({}, "pool") if spec.subject))
+    messages = [
+        (message["id"], message["status"], message["body"])
+        for message in sorted(webhook.bodies, key=lambda message: message["id"])
+        if not message["id"].startswith(of_server) and not message["id"].endswith("cluster file)")
+    ]
+    return [message for message, _ in groupby(messages)]
+
+
+def judge_heartbeat(site: SoakSite, cluster: str, *, is_due: bool) -> Iterator[str]:
+    """Start a check, in place of the hourly one; if the heartbeat is due, more of them until the fault has ended."""
+    began, deployment = time.time(), site.prefect.request(f"/deployments/name/check-cluster/{cluster}-check-cluster")
+
+    def was_called() -> bool:
+        calls = zip(site.heartbeat.arrival_times, site.heartbeat.bodies, strict=False)
+        return any(at > began and call["cluster"] == cluster for at, call in calls)
+
+    for _ in range(2 * ENDING_SECONDS // MESSAGE_SLACK_SECONDS if is_due else 1):
+        site.prefect.request(f"/deployments/{deployment['id']}/create_flow_run", {})
+        deadline = time.time() + MESSAGE_SLACK_SECONDS
+        while not was_called() and time.time() < deadline:
+            time.sleep(2)
+        if was_called():
+            break
+    note(f"  the heartbeat of {cluster} was {'called' if was_called() else 'not called'}")
+    if was_called() != is_due:
+        yield f"the heartbeat of {cluster} has {'stopped' if is_due else 'not stopped'}"
 
 
 def _is_about(subject: str, cluster: str) -> bool:

@@ -33,6 +33,8 @@ STORE_NAMES = ("local", "offsite")
 BACKUP_MINUTES = 3
 #: Seconds for which a restore keeps the cluster's lock while clients already write.
 RESTORE_HOOK_SECONDS = 60
+#: The receiver `flaky` is down for the first third of this time. No schedule has the same period.
+FLAKY_PERIOD_SECONDS = 210
 
 
 class Notification(NamedTuple):
@@ -58,7 +60,8 @@ class SoakSite:
     Args:
         s3: The way of the flows to the store `offsite`.
         count_objects: Counts those in that store.
-        webhook, pager: The two receivers. The second stands in for PagerDuty, which pairs each fault with its end.
+        webhook, pager: Two receivers. The second stands in for PagerDuty, which pairs each fault with its end.
+        flaky, heartbeat: A receiver that is down a third of the time, and a heartbeat service.
         writers, workers: By the name of the cluster, and of the worker.
     """
 
@@ -68,6 +71,8 @@ class SoakSite:
     webhook: Webhook
     pager: Webhook
     writers: dict[str, RecordedWriter]
+    flaky: Webhook = field(default_factory=Webhook)
+    heartbeat: Webhook = field(default_factory=Webhook)
     workers: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
 
     @property
@@ -151,8 +156,9 @@ def run_soak_site(mirror: Path, s3_server: S3Server, rng: random.Random) -> Iter
         site = SoakSite(
             prefect, proxy, partial(_count_objects, s3_server, bucket_name), Webhook(), Webhook(), writers={}
         )
-        stack.callback(site.webhook.server.shutdown)
-        stack.callback(site.pager.server.shutdown)
+        site.flaky.is_down = lambda: time.time() % FLAKY_PERIOD_SECONDS < FLAKY_PERIOD_SECONDS / 3
+        for receiver in (site.webhook, site.pager, site.flaky, site.heartbeat):
+            stack.callback(receiver.server.shutdown)
         stack.enter_context(_mount_small_disk(site.store_dir))
         stack.enter_context(_mount_small_disk(site.temporary_dir))
         credentials = {name: f"env:{reference.name}" for name, reference in s3_server.owner.settings.items()}
@@ -238,6 +244,8 @@ def _write_cluster_file(site: SoakSite, name: str, mirror: Path, bucket: dict[st
         "receivers": [
             {"name": "oncall", "webhook": {"url": site.webhook.url}},
             {"name": "pager", "pagerduty": {"key": f"file:{pager_key_file}", "url": site.pager.url}},
+            {"name": "flaky", "webhook": {"url": site.flaky.url}},
+            {"name": "alive", "heartbeat": True, "webhook": {"url": site.heartbeat.url}},
         ],
         "repair": "automatic",
         "restore": {"after_verification": [{"name": "wait", "command": f"sleep {RESTORE_HOOK_SECONDS}"}]},
