@@ -9,6 +9,7 @@ import pytest
 
 from deployments.cli.init_encryption import EncryptionOptions, set_up_age_key
 from tasks.base.local.output_files import OutputFile, write_output_files
+from tasks.base.local.state_dir import ensure_state_dir
 from tasks.errors import InputError
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text
 from tests.support.git import list_files_that_git_adds, run_git
@@ -53,6 +54,18 @@ def test_git_does_not_add_the_age_key_of_init(
     assert key is not None
     assert key.file.read_text().startswith("AGE-SECRET-KEY")
     assert list_files_that_git_adds(tmp_path) == [".gitignore"]
+
+
+@pytest.mark.parametrize("exists", [False, True], ids=["new", "existing"])
+def test_git_does_not_add_the_keys_in_a_state_directory(tmp_path: Path, exists: bool) -> None:
+    """``snapshots bundle`` creates one below the current directory, and ``pki.state_dir`` may name one there."""
+    run_git(tmp_path, "init")
+    directory = tmp_path / "state"
+    if exists:
+        directory.mkdir(0o700)
+    ensure_state_dir(directory)
+    (directory / "ca.key").write_text("secret")
+    assert list_files_that_git_adds(tmp_path) == []
 
 
 def run_python(code: str, home: Path) -> str:

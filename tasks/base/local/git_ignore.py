@@ -9,10 +9,15 @@ from tasks.base.local.no_links import open_regular_file
 from tasks.errors import InputError
 
 
+def is_in_git(path: Path) -> bool:
+    """Whether a directory above the path is a work tree of Git."""
+    return any(os.path.lexists(directory / ".git") for directory in (path.parent.resolve() / path.name).parents)
+
+
 @as_invoking_user()
 def ignore_if_in_git(path: Path) -> None:
     """Call :func:`add_to_gitignore` if the path is in a work tree of Git."""
-    if any(os.path.lexists(directory / ".git") for directory in (path.parent.resolve() / path.name).parents):
+    if is_in_git(path):
         add_to_gitignore(path)
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from tasks.base.config.cluster import Cluster
 from tasks.base.local.durable import fsync_directory, rename_durably
 from tasks.base.local.file_locks import hold_lock_file, try_lock
+from tasks.base.local.git_ignore import is_in_git
 from tasks.base.local.no_links import inherit_owner, open_regular_file, pin_directory
 from tasks.base.messages import Wording
 from tasks.base.output.progress import emit
@@ -26,7 +27,7 @@ def unusable_pki_file_error(message: str, remedy: Wording) -> PkiError:
 
 
 def ensure_state_dir(path: Path) -> None:
-    """Create the state directory with mode 0700, or check that the existing one is private.
+    """Create the state directory with mode 0700, or check that the existing one is private. Git is made to ignore it.
 
     Raises:
         PkiError: It can't be created, or other users can access it.
@@ -39,6 +40,9 @@ def ensure_state_dir(path: Path) -> None:
             "create it with mode 0700, or set pki.state_dir to a writable directory",
         ) from error
     check_state_dir_private(path)
+    if is_in_git(path.resolve()) and not os.path.lexists(path / ".gitignore"):
+        with suppress(PkiError):  # where nothing can be written, no key will be
+            write_file_atomically(path / ".gitignore", b"*\n", 0o644)
 
 
 def check_state_dir_writable(path: Path) -> None:
