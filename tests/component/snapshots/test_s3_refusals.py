@@ -4,7 +4,8 @@ import json
 import os
 import shutil
 import subprocess
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -13,6 +14,7 @@ from threading import Thread
 import pytest
 
 from tasks.data.snapshots.stores import s3_bucket
+from tasks.data.snapshots.stores.confirmation import read_confirmed
 from tasks.data.snapshots.stores.s3 import S3Store
 from tasks.errors import StoreError, StoreMissing, StoreUnavailable
 from tests.support.etcd import pki
@@ -247,27 +249,49 @@ def test_a_timeout_is_reported(s3_proxy: FaultProxy, monkeypatch: pytest.MonkeyP
     assert "the request timed out" in error_text_of(store_at(s3_proxy.endpoint), put, kind=StoreUnavailable)
 
 
-@pytest.mark.parametrize(("status", "kind"), [(200, "text/html"), (404, "text/html"), (405, "text/plain")])
-def test_a_web_server_is_reported_as_not_an_s3_server(status: int, kind: str) -> None:
+@contextmanager
+def web_server(status: int, headers: dict[str, str]) -> Iterator[S3Store]:
+    """Yield a store whose endpoint responds to each read with the same page."""
+    page = b"<html><body><h1>It works!</h1><br></body>"
+
     class Handler(BaseHTTPRequestHandler):
         def log_message(self, format: str, *args: object) -> None:
             """Suppress the request log."""
 
-        def do_GET(self) -> None:
+        def do_HEAD(self) -> None:
             self.send_response(status)
-            self.send_header("content-type", kind)
+            for name, value in (headers | {"content-length": str(len(page))}).items():
+                self.send_header(name, value)
             self.end_headers()
-            self.wfile.write(b"<html><body><h1>It works!</h1><br></body>")
 
-    server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
-    Thread(target=server.serve_forever, daemon=True).start()
-    try:
-        assert "is not an S3 server" in error_text_of(
-            store_at(f"http://127.0.0.1:{server.server_address[1]}"), list_objects, kind=StoreUnavailable
-        )
-    finally:
-        server.shutdown()
-        server.server_close()
+        def do_GET(self) -> None:
+            self.do_HEAD()
+            self.wfile.write(page)
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        try:
+            yield store_at(f"http://127.0.0.1:{server.server_address[1]}")
+        finally:
+            server.shutdown()
+
+
+@pytest.mark.parametrize(("status", "kind"), [(200, "text/html"), (404, "text/html"), (405, "text/plain")])
+def test_a_web_server_is_reported_as_not_an_s3_server(status: int, kind: str) -> None:
+    with web_server(status, {"content-type": kind}) as store:
+        assert "is not an S3 server" in error_text_of(store, list_objects, kind=StoreUnavailable)
+
+
+def test_a_static_page_of_a_web_server_is_no_object() -> None:
+    """It has the headers of one, and the same content and size in each response."""
+    headers = {"Content-Type": "text/html", "ETag": '"67a1-29"', "Last-Modified": "Mon, 03 Feb 2025 10:00:00 GMT"}
+    with web_server(200, headers) as store:
+        with pytest.raises(StoreUnavailable, match="is not an S3 server"):
+            read_confirmed(store, "manifests/a.json")
+        with pytest.raises(StoreUnavailable, match="is not an S3 server"):
+            store.head("manifests/a.json")
+    with web_server(200, headers | {"x-amz-request-id": "1"}) as store:  # someone has stored a page there
+        assert read_confirmed(store, "manifests/a.json").startswith(b"<html>")
 
 
 # --- settings ---

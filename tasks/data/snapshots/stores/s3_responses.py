@@ -50,4 +50,10 @@ def _is_answer(operation: str, status: int, headers: Mapping[str, str], body: by
     expected_header = _HEADERS.get(operation, "")
     if status == 204 and expected_header == "x-amz-":
         return True
-    return any(name.lower().startswith(expected_header) for name in headers)
+    return any(name.lower().startswith(expected_header) for name in headers) and not _is_web_page(headers)
+
+
+def _is_web_page(headers: Mapping[str, str]) -> bool:
+    """A web server sends a static page with an ETag and a date, like an object, but with no header of a store."""
+    has_html = headers.get("content-type", "").startswith("text/html") and headers.get("content-length") != "0"
+    return has_html and not any(name.lower().startswith(("x-amz-", "x-goog-")) for name in headers)
