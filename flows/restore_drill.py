@@ -23,8 +23,9 @@ from tasks.base.output.progress import emit
 from tasks.base.run import current_run, task
 from tasks.data.copies.lost_keys import list_reported_lost_keys
 from tasks.data.kubernetes.stored_keys import expects_stored_keys, verify_stored_keys
-from tasks.data.snapshots.catalog import CatalogEntry, SnapshotRepository, trust_signers_for_run
-from tasks.data.snapshots.format.age_keys import load_decryption_keys
+from tasks.data.snapshots.catalog import CatalogEntry
+from tasks.data.snapshots.repository import Repository
+from tasks.data.snapshots.repository.run_signers import trust_signers_for_run
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.data.snapshots.verify.drills import list_recorded_drills
 from tasks.data.snapshots.verify.integrity import read_stores
@@ -62,18 +63,16 @@ def restore_drill(cluster: Cluster, options: RestoreDrill) -> DrillReport:
 
 
 def drill_selected_state(
-    repository: SnapshotRepository, selector: str, scratch_parent: Path | None = None
+    repository: Repository, selector: str, scratch_parent: Path | None = None
 ) -> tuple[CatalogEntry, DrillOutcome]:
     """Run a drill with the state that ``--snapshot`` selects; with the newest one if a random one needs an old key."""
-    cluster, entry = repository.cluster, choose_drill_state(repository, selector)
-    keys = load_decryption_keys(cluster.snapshots)
-    drill = Drill(entry, repository.stores[entry.store], keys, cluster.release, scratch_parent)
+    entry = choose_drill_state(repository, selector)
     is_only_data = bool(current_run().trusted_signers)  # such a signer's keys of Kubernetes are not used
     has_keys = expects_stored_keys(repository) and not is_only_data
     verify_keys = partial(verify_stored_keys, repository, entry.as_of) if has_keys else None
     try:
         with nullcontext() if is_only_data else record_drill_errors(repository, entry):
-            return entry, run_drill(drill, verify_keys)
+            return entry, run_drill(Drill(repository, entry, scratch_parent), verify_keys)
     except DecryptionError as error:
         if selector != "random":
             raise

@@ -23,7 +23,6 @@ from flows.runtime.cluster_flow import cluster_flow
 from tasks.base.config.cluster import Cluster
 from tasks.base.local.state_dir import cluster_state_dir, hold_local_command_lock
 from tasks.data.snapshots.format.age_keys import find_decryption_keys
-from tasks.data.snapshots.format.signing import ensure_signing_key
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.data.snapshots.verify.integrity import make_snapshot_inspector, read_stores, verify_snapshot_copy
 from tasks.operations.backup.verification import (
@@ -45,18 +44,16 @@ def verify_snapshots(cluster: Cluster, options: VerifySnapshots) -> Verification
         open_cluster_stores(cluster, options.store) as stores,
     ):
         repository = read_stores(cluster, stores)
-        keys = find_decryption_keys(cluster.snapshots)
-        queue = select_copies(repository.catalogs, options.snapshots, keys)
+        queue = select_copies(repository.catalogs, options.snapshots, find_decryption_keys(cluster.snapshots))
         verification = VerificationRun(queue, store_errors=repository.failed)
         if options.plan_only:
             return VerificationReport.from_run(cluster.name, verification, applied=False)
 
         if queue.chosen:
-            signing_key = ensure_signing_key(cluster)
             scratch_parent = Path(options.scratch) if options.scratch else None
             inspector = make_snapshot_inspector(cluster.release)
-            open_copy = partial(verify_snapshot_copy, keys=keys, inspector=inspector, scratch_parent=scratch_parent)
-            verification = verify_copies(repository, queue, open_copy, signing_key, deadline)
+            open_copy = partial(verify_snapshot_copy, inspector=inspector, scratch_parent=scratch_parent)
+            verification = verify_copies(repository, queue, open_copy, deadline)
         verification = add_known_damage(repository, verification, only_chosen=bool(options.snapshots))
     publish_verification_event(cluster, verification, is_partial=bool(options.snapshots or options.store))
     return VerificationReport.from_run(cluster.name, verification, applied=True)

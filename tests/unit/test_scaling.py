@@ -14,10 +14,10 @@ import pytest
 from tasks.data.copies.change_retention import find_segments_before_base
 from tasks.data.copies.latest import find_latest_stored_state, find_snapshot
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry
-from tasks.data.snapshots.catalog.repository import newest_stored_time
 from tasks.data.snapshots.catalog.status import BackupStatus
 from tasks.data.snapshots.database.contents import DatabaseContents, DatabaseLease
 from tasks.data.snapshots.display.snapshots import summarize_catalog
+from tasks.data.snapshots.repository import newest_stored_time
 from tasks.data.snapshots.segments.chains import SegmentIndex
 from tasks.data.snapshots.segments.files import ChangeSegment
 from tasks.data.snapshots.stores.directory import DirectoryStore

@@ -23,9 +23,8 @@ from tasks.base.overrides import Override
 from tasks.data.cluster.fencing import describe_fencing
 from tasks.data.snapshots.bundle.recovered_cluster_file import BackupLocation, recover_cluster_file
 from tasks.data.snapshots.bundle.recovery_bundle import RecoveryBundle, extract_recovery_bundle
-from tasks.data.snapshots.catalog import open_repository
-from tasks.data.snapshots.format.age_keys import load_decryption_keys
 from tasks.data.snapshots.format.signing import load_trusted_public_keys
+from tasks.data.snapshots.repository import open_repository
 from tasks.errors import InputError
 from tasks.machines.hosts.control_plane_files import ControlPlaneFiles
 from tasks.operations.backup.bundle_search import find_recovery_bundle
@@ -152,7 +151,7 @@ def run_snapshots_bundle(
     new_hosts = [_build_host_section(text) for text in hosts]
     with open_repository(cluster) as repository:
         repository.check_any_store_readable()
-        _, bundle = find_recovery_bundle(repository, load_decryption_keys(cluster.snapshots), snapshot)
+        _, bundle = find_recovery_bundle(repository, repository.decryption_keys, snapshot)
     _check_cluster_name(bundle, cluster.name)
     trusted = load_trusted_public_keys(cluster) or ""
     cluster_file = recover_cluster_file(bundle, location, new_hosts, PathContext(destination.absolute()), trusted)

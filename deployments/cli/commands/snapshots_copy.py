@@ -17,10 +17,10 @@ from tasks.base.output.report import RenderOnly, Report, ReportPart
 from tasks.base.output.units import format_size, plural, replace_unprintable
 from tasks.data.copies.latest import find_snapshot
 from tasks.data.snapshots.capture.withheld_uploads import list_encryption_choice_errors
-from tasks.data.snapshots.catalog import Catalog, CatalogEntry, SnapshotRepository, open_repository, read_catalog
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry, read_catalog
 from tasks.data.snapshots.download.store_copy import copy_signed_objects, copy_snapshot, find_snapshots_to_copy
-from tasks.data.snapshots.format.marks import Pin, write_mark
-from tasks.data.snapshots.format.signing import ensure_signing_key
+from tasks.data.snapshots.format.marks import Pin
+from tasks.data.snapshots.repository import Repository, open_repository
 from tasks.data.snapshots.segments.files import SEGMENT_KEY_PREFIX
 from tasks.data.snapshots.stores.cluster_stores import select_stores
 from tasks.errors import InputError, UploadWithheld
@@ -78,7 +78,7 @@ def run_snapshots_copy(
         source_store, target_store = repository.stores[source], select_stores(repository.stores, target)[target]
         # The target is read directly: the repository treats an empty directory as belonging to another machine.
         target_catalog = read_catalog(target_store, cluster.name, source_catalog.trusted_keys)
-        key = ensure_signing_key(cluster)
+        key = repository.signing_key
         entries = [find_snapshot([source_catalog], snapshot) for snapshot in snapshots]
         to_copy = _leave_out_plain_data(
             cluster, target, entries, find_snapshots_to_copy(source_catalog, target_catalog)
@@ -97,7 +97,7 @@ def run_snapshots_copy(
         for entry in to_copy:
             copy = copy_snapshot(entry, source_store, target_store, target_catalog, key, lambda: datetime.now(UTC))
             if pin_reason:
-                write_mark(target_store, Pin.create(entry.manifest, datetime.now(UTC), pin_reason), key)
+                repository.mark(target, Pin.create(entry.manifest, datetime.now(UTC), pin_reason))
             results.append(
                 CopyResult(snapshot=copy.snapshot, bytes=copy.bytes, confirmed_by=copy.proof, new=not copy.there_before)
             )
@@ -141,7 +141,7 @@ def _leave_out_plain_data(
     return [entry for entry in missing if entry.id not in plain_ids]
 
 
-def _get_catalog(repository: SnapshotRepository, store: str) -> Catalog:
+def _get_catalog(repository: Repository, store: str) -> Catalog:
     """Return the catalog of a store; raises if there is no such store, or if it could not be read."""
     select_stores(repository.stores, store)
     if store in repository.failed:

@@ -20,9 +20,7 @@ from tasks.base.overrides import Override
 from tasks.data.copies.latest import select_stored_state
 from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.display.snapshots import describe_rebuilt_state
-from tasks.data.snapshots.download.fetch import download_snapshot
-from tasks.data.snapshots.download.pending_changes import open_repository_with_pending_changes
-from tasks.data.snapshots.format.age_keys import load_decryption_keys
+from tasks.data.snapshots.repository.pending_changes import open_repository_with_pending_changes
 from tasks.data.snapshots.verify.temporary_member import local_scratch_directory
 from tasks.errors import Refused
 from tasks.operations.restore.stored_auth import check_file_keeps_auth
@@ -83,21 +81,20 @@ def run_snapshots_fetch(
             if path.is_dir():
                 path /= _build_file_name(entry)
                 ignore_if_in_git(path)
-        keys = load_decryption_keys(cluster.snapshots)
         own_catalogs = repository.filter_by_cluster_uuid(entry.manifest.cluster_uuid).catalogs
         with _writable_path(path, entry.manifest.db_bytes) as download_path:
             is_new = not download_path.exists()
-            download = download_snapshot(entry, repository.stores[entry.store], keys, download_path, is_durable=True)
+            download = repository.fetch(entry, download_path, is_durable=True)
             try:
                 check_file_keeps_auth(cluster, own_catalogs, download, accept)
             except Refused:
                 if is_new:
                     download.path.unlink()
                 raise
-    print_blocks([Notes(list(describe_rebuilt_state(entry, download.rebuilt)), label="note")], stderr=True)
+    print_blocks([Notes(list(describe_rebuilt_state(download.entry, download.rebuilt)), label="note")], stderr=True)
     report = FetchReport(
         snapshot=download.name,
-        store=entry.store,
+        store=download.entry.store,
         path=path,
         bytes=download.bytes,
         sha256=download.sha256,

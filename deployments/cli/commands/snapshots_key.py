@@ -14,8 +14,8 @@ from tasks.base.messages import Command, Wording
 from tasks.base.output.blocks import Block, CommandLine, Headline, Verbatim
 from tasks.base.output.plain import format_plain
 from tasks.base.output.report import RenderOnly, Report
-from tasks.data.snapshots.catalog import open_repository
 from tasks.data.snapshots.format.signing import ensure_signing_key, format_public_key, load_or_create_signing_key
+from tasks.data.snapshots.repository import open_repository
 from tasks.data.snapshots.stores.cluster_stores import run_on_stores
 from tasks.data.snapshots.stores.phase import apply_store_plan
 from tasks.errors import EtcdFlowsError, InputError

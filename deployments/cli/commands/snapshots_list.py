@@ -19,10 +19,7 @@ from tasks.data.snapshots.catalog import (
     CatalogEntry,
     CatalogState,
     IgnoredManifest,
-    SnapshotRepository,
     lost_snapshots_remedy,
-    open_repository,
-    trust_signers_for_run,
 )
 from tasks.data.snapshots.display.snapshots import (
     SnapshotCopies,
@@ -33,6 +30,8 @@ from tasks.data.snapshots.display.snapshots import (
 )
 from tasks.data.snapshots.format.manifest import SnapshotKind
 from tasks.data.snapshots.format.marks import VerificationLevel
+from tasks.data.snapshots.repository import Repository, open_repository
+from tasks.data.snapshots.repository.run_signers import trust_signers_for_run
 
 #: Number of ignored manifests to print.
 MAX_IGNORED_SHOWN = 10
@@ -63,7 +62,7 @@ class ListedCopy(ReportPart):
     """Whether it is encrypted only for age keys that were replaced, and are not known to exist."""
 
     @staticmethod
-    def from_entry(entry: CatalogEntry, repository: SnapshotRepository) -> ListedCopy:
+    def from_entry(entry: CatalogEntry, repository: Repository) -> ListedCopy:
         """Describe an entry of one of the repository's catalogs."""
         verified_at = entry.verified_at
         return ListedCopy(
@@ -100,7 +99,7 @@ class ListedSnapshot(ReportPart):
     stores: list[ListedCopy]
 
     @classmethod
-    def from_copies(cls, copies: SnapshotCopies, repository: SnapshotRepository, now: datetime) -> ListedSnapshot:
+    def from_copies(cls, copies: SnapshotCopies, repository: Repository, now: datetime) -> ListedSnapshot:
         """Describe the copies of one snapshot."""
         manifest, taken_at = copies[0].manifest, copies[0].taken_at
         return cls(

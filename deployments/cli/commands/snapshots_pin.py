@@ -13,9 +13,9 @@ from tasks.base.messages import Command, Message
 from tasks.base.output.blocks import Block, Headline, Notes
 from tasks.base.output.report import RenderOnly, Report
 from tasks.data.copies.latest import find_snapshot
-from tasks.data.snapshots.catalog import CatalogEntry, SnapshotRepository, open_repository
-from tasks.data.snapshots.format.marks import MISSING_KEY_ID, Pin, Unpin, write_mark
-from tasks.data.snapshots.format.signing import ensure_signing_key
+from tasks.data.snapshots.catalog import CatalogEntry
+from tasks.data.snapshots.format.marks import MISSING_KEY_ID, Pin, Unpin
+from tasks.data.snapshots.repository import Repository, open_repository
 from tasks.errors import Refused
 
 
@@ -69,10 +69,9 @@ def run_snapshots_pin(cluster_name: str, snapshot: str, reason: str, *, store: s
     """Pin a snapshot in all stores that have it, so that retention keeps it."""
     cluster = load_cluster_with_secrets(cluster_name)
     with open_repository(cluster, store) as repository:
-        key = ensure_signing_key(cluster)
         copies = _find_all_copies(repository, snapshot)
         for copy in copies:
-            write_mark(repository.stores[copy.store], Pin.create(copy.manifest, datetime.now(UTC), reason), key)
+            repository.mark(copy.store, Pin.create(copy.manifest, datetime.now(UTC), reason))
     report = PinReport(snapshot=copies[0].id, pinned=[copy.store for copy in copies], cluster_name=cluster.name)
     return print_report(report, as_json=as_json)
 
@@ -136,19 +135,19 @@ def _list_warnings(copy: CatalogEntry) -> list[str]:
 
 
 def _write_unpins(
-    repository: SnapshotRepository, copies: Sequence[CatalogEntry], ids: Sequence[Sequence[str]], reason: str
+    repository: Repository, copies: Sequence[CatalogEntry], ids: Sequence[Sequence[str]], reason: str
 ) -> list[str]:
     """End the pins or warnings of each copy that have these ids; return the stores that had any."""
     store_names = []
     for copy, ended_ids in zip(copies, ids, strict=True):
         if ended_ids:
             mark = Unpin.create(copy.manifest, datetime.now(UTC), reason, ends=tuple(ended_ids))
-            write_mark(repository.stores[copy.store], mark, ensure_signing_key(repository.cluster))
+            repository.mark(copy.store, mark)
             store_names.append(copy.store)
     return store_names
 
 
-def _accept_ignored_manifests(repository: SnapshotRepository, snapshot_id: str, reason: str) -> list[str]:
+def _accept_ignored_manifests(repository: Repository, snapshot_id: str, reason: str) -> list[str]:
     """End the warning about all ignored manifests of each store in which this is one; return those stores."""
     store_names = []
     for catalog in repository.catalogs:
@@ -156,21 +155,20 @@ def _accept_ignored_manifests(repository: SnapshotRepository, snapshot_id: str, 
         if any(manifest.id == snapshot_id for manifest in manifests):
             keys = [manifest.key for manifest in manifests]
             mark = Unpin.create(snapshot_id, datetime.now(UTC), reason, ends=tuple(keys))
-            write_mark(repository.stores[catalog.store], mark, ensure_signing_key(repository.cluster))
+            repository.mark(catalog.store, mark)
             store_names.append(catalog.store)
     return store_names
 
 
-def _accept_missing_key(repository: SnapshotRepository, accepted: CatalogEntry, reason: str) -> None:
+def _accept_missing_key(repository: Repository, accepted: CatalogEntry, reason: str) -> None:
     """Record it next to all backups with that key, since retention may remove the one that was named first."""
-    key = ensure_signing_key(repository.cluster)
     for entry in (entry for catalog in repository.catalogs for entry in catalog.entries):
         if entry.manifest.recipients == accepted.manifest.recipients and entry.id != accepted.id:
             mark = Unpin.create(entry.manifest, datetime.now(UTC), reason, ends=(MISSING_KEY_ID,))
-            write_mark(repository.stores[entry.store], mark, key)
+            repository.mark(entry.store, mark)
 
 
-def _find_all_copies(repository: SnapshotRepository, snapshot: str) -> list[CatalogEntry]:
+def _find_all_copies(repository: Repository, snapshot: str) -> list[CatalogEntry]:
     """Find all copies of a snapshot. Every store must have responded, so that no copy misses the new mark."""
     if repository.failed:
         raise next(iter(repository.failed.values()))

@@ -13,7 +13,7 @@ from tasks.base.messages import Command, Wording
 from tasks.base.output.blocks import Block, CommandLine
 from tasks.base.output.plain import format_plain
 from tasks.base.output.report import RenderOnly, Report, ReportPart
-from tasks.data.snapshots.catalog import SnapshotRepository, open_repository
+from tasks.data.snapshots.repository import Repository, open_repository
 from tasks.data.snapshots.stores.phase import apply_store_plan
 from tasks.errors import EtcdFlowsError, StoreError
 from tasks.machines.plans.model import Plan
@@ -86,9 +86,7 @@ def run_snapshots_undelete(
     return print_report(report, as_json=as_json, errors=errors.values())
 
 
-def _plan_recovery(
-    repository: SnapshotRepository, snapshots: Collection[str], errors: dict[str, EtcdFlowsError]
-) -> Plan:
+def _plan_recovery(repository: Repository, snapshots: Collection[str], errors: dict[str, EtcdFlowsError]) -> Plan:
     """Plan for all stores that can be read, and add the errors of the others to ``errors``."""
     cluster = repository.cluster
     deletions = []

@@ -8,9 +8,10 @@ from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.progress import emit
 from tasks.data.snapshots.bundle.newer_backups import newer_bundle_errors
 from tasks.data.snapshots.bundle.recovery_bundle import open_intact_bundle
-from tasks.data.snapshots.catalog import Catalog, CatalogEntry, SnapshotRepository, open_repository, read_repository
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry
 from tasks.data.snapshots.format.age_keys import DecryptionKeys, find_decryption_keys
-from tasks.data.snapshots.format.signing import load_or_create_signing_key, load_trusted_public_keys
+from tasks.data.snapshots.format.signing import load_or_create_signing_key
+from tasks.data.snapshots.repository import Repository, open_repository, read_repository
 from tasks.errors import EtcdFlowsError, StoreUnavailable
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.pki.authority import (
@@ -67,7 +68,7 @@ def _import_ca_from_bundle(cluster: Cluster, facts: Mapping[str, HostFacts], sto
         return
     with open_repository(owner, store, only_latest=True) as repository:
         if not _has_ca_in_newest_backups(repository, keys, fingerprints):
-            repository = read_repository(owner, repository.stores, load_trusted_public_keys(owner))
+            repository = read_repository(owner, repository.stores)
         snapshots = list_snapshots_with_ca(repository.catalogs, fingerprints)
         if not snapshots:
             return
@@ -91,7 +92,7 @@ def _import_ca_from_bundle(cluster: Cluster, facts: Mapping[str, HostFacts], sto
 
 
 def _has_ca_in_newest_backups(
-    repository: SnapshotRepository, keys: DecryptionKeys | None, fingerprints: Collection[str]
+    repository: Repository, keys: DecryptionKeys | None, fingerprints: Collection[str]
 ) -> bool:
     """Whether the newest backup of each store has one of these CAs, in a bundle that opens."""
     with_ca = list_snapshots_with_ca(repository.catalogs, fingerprints)
@@ -105,7 +106,7 @@ def _has_ca_in_newest_backups(
     return True
 
 
-def _describe_later_backups(repository: SnapshotRepository, snapshot: CatalogEntry) -> Wording:
+def _describe_later_backups(repository: Repository, snapshot: CatalogEntry) -> Wording:
     """Why a backup after this one may have been taken with another CA; empty if there is no sign of that."""
     newest_backups = [catalog.newest_backup for catalog in repository.catalogs if catalog.newest_backup]
     if any(backup.taken_at > snapshot.taken_at for backup in newest_backups):

@@ -12,15 +12,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
-from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Command, Message, Wording
 from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.database.contents import DatabaseLease, read_database_contents
 from tasks.data.snapshots.display.snapshots import describe_rebuilt_state
-from tasks.data.snapshots.download.fetch import download_snapshot
-from tasks.data.snapshots.format.age_keys import load_decryption_keys
+from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.segments.recovery_target import parse_recovery_target
-from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.verify.temporary_member import (
     MEMBER_DISK_OVERHEAD_BYTES,
     local_scratch_directory,
@@ -218,12 +215,7 @@ class KeyDiff:
 
 @contextmanager
 def open_snapshot_keyspace(
-    cluster: Cluster,
-    entry: CatalogEntry,
-    store: SnapshotStore,
-    scratch_parent: Path | None = None,
-    *,
-    with_leases: bool = False,
+    repository: Repository, entry: CatalogEntry, scratch_parent: Path | None = None, *, with_leases: bool = False
 ) -> Iterator[Keyspace]:
     """Open the keys of a snapshot while the block runs; afterwards, all its files are removed from this machine.
 
@@ -239,11 +231,11 @@ def open_snapshot_keyspace(
         ReleaseError: etcd's programs are not available.
     """
     manifest = entry.manifest
-    tools = ensure_local_etcd_binaries(release_for_snapshot(cluster.release, manifest.etcd_version))
+    tools = ensure_local_etcd_binaries(release_for_snapshot(repository.cluster.release, manifest.etcd_version))
     with local_scratch_directory(
         scratch_parent, needed=2 * manifest.db_bytes + MEMBER_DISK_OVERHEAD_BYTES
     ) as scratch_dir:
-        fetched = download_snapshot(entry, store, load_decryption_keys(cluster.snapshots), scratch_dir / "snapshot.db")
+        fetched = repository.fetch(entry, scratch_dir / "snapshot.db")
         db = fetched.path
         newest = verify_database_pages(db, tools).revision
         leases = read_database_contents(db).leases if with_leases else ()
@@ -254,7 +246,7 @@ def open_snapshot_keyspace(
             # exist. That is the revision of the newest key in the file or, if that key was deleted and compacted since,
             # of the compaction.
             revision = max(newest, client.hash_kv().compact_revision, 1)
-            notes = describe_rebuilt_state(entry, fetched.rebuilt)
+            notes = describe_rebuilt_state(fetched.entry, fetched.rebuilt)
             yield Keyspace(fetched.name, revision, client.page, notes, client, leases)
 
 

@@ -7,9 +7,9 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message, Options
 from tasks.base.output.progress import emit
 from tasks.base.overrides import Override
-from tasks.data.snapshots.catalog import find_named_snapshot, open_repository
-from tasks.data.snapshots.format.age_keys import load_decryption_keys, require_decryption_keys
-from tasks.data.snapshots.format.signing import ensure_signing_key
+from tasks.data.snapshots.catalog import find_named_snapshot
+from tasks.data.snapshots.format.age_keys import require_decryption_keys
+from tasks.data.snapshots.repository import open_repository
 from tasks.data.snapshots.verify.integrity import make_snapshot_inspector, record_verification, verify_snapshot_copy
 from tasks.errors import EtcdFlowsError, Refused, SnapshotDamaged
 from tasks.machines.plans.model import RunContext, Step
@@ -59,9 +59,8 @@ def _open_snapshot(cluster: Cluster, snapshot_id: str) -> None:
     with open_repository(cluster) as repository:
         repository.check_any_store_readable()
         entry = find_named_snapshot(repository.catalogs, snapshot_id)
-        store, keys = repository.stores[entry.store], load_decryption_keys(cluster.snapshots)
-        result = verify_snapshot_copy(entry, store, keys, inspector=make_snapshot_inspector(cluster.release))
-        record_verification(entry, store, result, ensure_signing_key(cluster), datetime.now(UTC))
+        result = verify_snapshot_copy(repository, entry, inspector=make_snapshot_inspector(cluster.release))
+        record_verification(repository, entry, result, datetime.now(UTC))
     if result.damage:
         raise SnapshotDamaged(f"{snapshot_id} in {entry.store}: {result.damage}", remedy="run it again")
     emit("info", f"snapshot {snapshot_id} in {entry.store} was opened, and is valid")

@@ -9,9 +9,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.data.copies.data_copy import DataCopy
 from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.database.contents import read_database_contents
-from tasks.data.snapshots.download.fetch import download_snapshot
-from tasks.data.snapshots.format.age_keys import load_decryption_keys
-from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
+from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.verify.temporary_member import local_scratch_directory, serve_snapshot_temporarily
 from tasks.errors import EtcdFlowsError
 from tasks.machines.etcd.members import HashKV
@@ -92,17 +90,18 @@ def compute_hash_like(serve: MemberStarter, other_hash: HashKV) -> HashKV:
         return client.hash_kv(other_hash.revision)
 
 
-def compute_snapshot_hash_like(cluster: Cluster, entry: CatalogEntry, other_hash: HashKV) -> HashKV:
+def compute_snapshot_hash_like(repository: Repository, entry: CatalogEntry, other_hash: HashKV) -> HashKV:
     """Like :func:`compute_hash_like`, for a snapshot that is fetched for that.
 
     Raises:
         EtcdFlowsError: The snapshot can't be fetched, decrypted or opened.
     """
-    with _fetch_temporarily(cluster, entry) as database:
-        return compute_hash_like(partial(serve_database, cluster, database, database.parent), other_hash)
+    with local_scratch_directory() as scratch:
+        database = repository.fetch(entry, scratch / "snapshot.db").path
+        return compute_hash_like(partial(serve_database, repository.cluster, database, scratch), other_hash)
 
 
-def compute_bumped_snapshot_hash(cluster: Cluster, entry: CatalogEntry, first_revision: int) -> HashKV:
+def compute_bumped_snapshot_hash(repository: Repository, entry: CatalogEntry, first_revision: int) -> HashKV:
     """Return the hash that a snapshot has after a restore with ``--bump-revision`` and ``--mark-compacted``.
 
     Args:
@@ -111,9 +110,10 @@ def compute_bumped_snapshot_hash(cluster: Cluster, entry: CatalogEntry, first_re
     Raises:
         EtcdFlowsError: The snapshot can't be fetched, decrypted or opened.
     """
-    with _fetch_temporarily(cluster, entry) as database:
+    with local_scratch_directory() as scratch:
+        database = repository.fetch(entry, scratch / "snapshot.db").path
         bump = first_revision - read_database_contents(database).last_record
-        with serve_database(cluster, database, database.parent, bump) as client:
+        with serve_database(repository.cluster, database, scratch, bump) as client:
             return client.hash_kv(first_revision)
 
 
@@ -133,10 +133,3 @@ def serve_database(cluster: Cluster, database: Path, scratch: Path, bump: int = 
         serve_snapshot_temporarily(database, tools, directory, skip_hash_check=True, bump=bump) as client,
     ):
         yield client
-
-
-@contextmanager
-def _fetch_temporarily(cluster: Cluster, entry: CatalogEntry) -> Iterator[Path]:
-    with local_scratch_directory() as scratch, open_cluster_stores(cluster, entry.store) as stores:
-        keys = load_decryption_keys(cluster.snapshots)
-        yield download_snapshot(entry, stores[entry.store], keys, scratch / "snapshot.db").path

@@ -19,7 +19,6 @@ from tasks.data.copies.stored_copies import list_stored_copies
 from tasks.data.snapshots.catalog import (
     Catalog,
     CatalogEntry,
-    SnapshotRepository,
     UnusableNewerData,
     check_nothing_newer_deleted,
     find_named_snapshot,
@@ -27,6 +26,7 @@ from tasks.data.snapshots.catalog import (
     no_snapshot_error,
 )
 from tasks.data.snapshots.format.manifest import CORRUPT_ALARM_NOTE
+from tasks.data.snapshots.repository import Repository
 from tasks.errors import Refused, join_remedies
 
 _RESTORE_BY_ID_HINT = "restore it by its id if you need its data"
@@ -52,7 +52,7 @@ def find_snapshot(
     return find_named_snapshot(catalogs, selector, damaged=damaged)
 
 
-def select_stored_state(repository: SnapshotRepository, selector: str, option: str = "") -> CatalogEntry:
+def select_stored_state(repository: Repository, selector: str, option: str = "") -> CatalogEntry:
     """Find the state whose data is to be read, and refuse an older one than a restore would. Warns of what is skipped.
 
     Args:

@@ -28,9 +28,9 @@ from tasks.data.copies.inventory import ClusterRevision, Inventory
 from tasks.data.copies.stored_copies import StoredCopies, find_time_after, list_stored_copies
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry, StoredMark
 from tasks.data.snapshots.format.manifest import Manifest, new_snapshot_id
-from tasks.data.snapshots.format.marks import DIFFERENCE_PIN_PREFIX, Equal, Mark, Pin, Split, write_mark
-from tasks.data.snapshots.format.signing import is_listed_machine, load_or_create_signing_key
-from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
+from tasks.data.snapshots.format.marks import DIFFERENCE_PIN_PREFIX, Equal, Mark, Pin, Split
+from tasks.data.snapshots.format.signing import is_listed_machine
+from tasks.data.snapshots.repository import reopen_repository
 from tasks.errors import EtcdFlowsError, StoreError
 from tasks.machines.timelines.record import EMPTY_REVISION
 
@@ -163,28 +163,22 @@ def write_marks(cluster: Cluster, catalogs: Sequence[Catalog], marks: Sequence[M
     """
     if not marks or current_run().is_plan_only:
         return
+    errors = list[EtcdFlowsError]()
     try:
-        errors = _write_to_all_stores(cluster, catalogs, marks)
+        # Without a list, each machine ignores the snapshots of the others, too, and so removes none of them.
+        needs_pins = bool(cluster.snapshots.signing.trusted_keys) and not is_listed_machine(cluster)
+        with reopen_repository(cluster, catalogs) as repository:
+            for catalog in catalogs:
+                try:
+                    for mark in _list_marks_of_store(catalog, marks, needs_pins=needs_pins):
+                        repository.mark(catalog.store, mark)
+                except StoreError as error:
+                    errors.append(error)
     except EtcdFlowsError as error:
-        errors = [error]
+        errors.append(error)
     if errors:
         snapshot_ids = ", ".join(sorted({mark.snapshot for mark in marks}))
         raise StoreError(f"the result of the comparison with {snapshot_ids} could not be recorded").caused_by(*errors)
-
-
-def _write_to_all_stores(cluster: Cluster, catalogs: Sequence[Catalog], marks: Sequence[Mark]) -> list[EtcdFlowsError]:
-    """Returns the errors of the stores that have failed."""
-    signing_key, errors = load_or_create_signing_key(cluster), list[EtcdFlowsError]()
-    # Without a list, each machine ignores the snapshots of the others, too, and so removes none of them.
-    needs_pins = bool(cluster.snapshots.signing.trusted_keys) and not is_listed_machine(cluster)
-    with open_cluster_stores(cluster) as stores:
-        for catalog in catalogs:
-            try:
-                for mark in _list_marks_of_store(catalog, marks, needs_pins=needs_pins):
-                    write_mark(stores[catalog.store], mark, signing_key)
-            except StoreError as error:
-                errors.append(error)
-    return errors
 
 
 def _list_marks_of_store(catalog: Catalog, marks: Sequence[Mark], *, needs_pins: bool) -> Iterator[Mark]:

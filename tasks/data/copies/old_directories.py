@@ -35,7 +35,8 @@ from tasks.data.copies.host_copies import RunningMembers, describe_members, desc
 from tasks.data.copies.marks import make_difference_mark, make_uncompared_pin_mark
 from tasks.data.copies.stored_copies import describe_entry, list_stored_copies
 from tasks.data.copies.survey import CopySurvey
-from tasks.data.snapshots.catalog import Catalog, CatalogEntry, find_named_snapshot, open_repository
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry, find_named_snapshot
+from tasks.data.snapshots.repository import open_repository
 from tasks.errors import EtcdFlowsError, StoreError, raise_if_errors
 from tasks.machines.install.identity import find_cluster_uuid
 from tasks.machines.plans.model import PreviousDataVerdict, StoredDataDir

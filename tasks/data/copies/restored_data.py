@@ -1,13 +1,12 @@
 """Which writes of the other copies the data to restore lacks; the restore concludes from that what is lost."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
 from tasks.base.config.cluster import Cluster
-from tasks.base.output.progress import ProgressMeter
 from tasks.data.cluster.data_dir_reader import DataDirCopy
 from tasks.data.cluster.state import ClusterState
 from tasks.data.copies.common_revision import (
@@ -24,12 +23,12 @@ from tasks.data.copies.inventory import Inventory
 from tasks.data.copies.stored_copies import StoredCopies
 from tasks.data.copies.survey import CopySurvey
 from tasks.data.snapshots.catalog import Catalog
-from tasks.data.snapshots.download.fetch import VerifyingSnapshotReader
-from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
-from tasks.errors import EtcdFlowsError, StoreCorrupt
+from tasks.data.snapshots.repository import reopen_repository
+from tasks.errors import EtcdFlowsError
 from tasks.machines.timelines.host_timelines import known_timeline_numbers
 from tasks.machines.timelines.previous_copies import ComparedCopy, DataComparison, ServedBackup, UnreadCopy
 from tasks.machines.timelines.record import Timeline
+lazy from tasks.data.snapshots.verify.scrub import compare_snapshot_copy
 
 
 @dataclass(frozen=True)
@@ -202,16 +201,9 @@ def _is_damaged_snapshot(
     if not snapshot_id or snapshot_id == source.name.partition("@")[0]:
         return False
     entries = [entry for catalog in catalogs for entry in catalog.entries if entry.id == snapshot_id]
-    for entry in entries:
-        try:
-            with open_cluster_stores(cluster, entry.store) as stores, ProgressMeter(f"reading {snapshot_id}") as meter:
-                VerifyingSnapshotReader(entry.manifest, stores[entry.store], meter).verify_against_manifest()
-        except StoreCorrupt:
-            continue
-        except EtcdFlowsError:
-            return False
-        return False
-    return bool(entries)
+    with suppress(EtcdFlowsError), reopen_repository(cluster, catalogs) as repository:
+        return bool(entries) and all(compare_snapshot_copy(repository, entry).damage for entry in entries)
+    return False
 
 
 def _is_on_member(head: DataCopy, members: RunningMembers) -> bool:

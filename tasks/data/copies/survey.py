@@ -38,8 +38,9 @@ from tasks.data.copies.marks import (
     write_marks,
 )
 from tasks.data.copies.stored_copies import StoredCopies, list_stored_copies
-from tasks.data.snapshots.catalog import Catalog, open_repository
+from tasks.data.snapshots.catalog import Catalog
 from tasks.data.snapshots.format.marks import Mark
+from tasks.data.snapshots.repository import open_repository, reopen_repository
 from tasks.errors import EtcdFlowsError, StoreError
 from tasks.machines.etcd.members import HashKV
 
@@ -161,7 +162,8 @@ class CopySurvey:
         self.add_hash(current.name, current_hash)
         if current_hash and not are_comparable(current_hash, snapshot.hash):
             entry = self.stored.entries[snapshot.name]
-            self.add_hash(snapshot.name, compute_snapshot_hash_like(self.cluster, entry, current_hash))
+            with reopen_repository(self.cluster, self.catalogs) as repository:
+                self.add_hash(snapshot.name, compute_snapshot_hash_like(repository, entry, current_hash))
         return compare_copies(self._with_read_hashes(current), self._with_read_hashes(snapshot))
 
     def look_for_restore_by_hand(self, name: str, read_hash: HashReader) -> None:
@@ -189,8 +191,9 @@ class CopySurvey:
         # After a real compaction, the member answers with the hash from before it; then no bump would give the same.
         if first_hash is None or first_hash.compact_revision != first_hash.revision:
             return
-        entry = self.stored.entries[snapshot.name]
-        if compute_bumped_snapshot_hash(self.cluster, entry, first_hash.revision) == first_hash:
+        with reopen_repository(self.cluster, self.catalogs) as repository:
+            own_hash = compute_bumped_snapshot_hash(repository, self.stored.entries[snapshot.name], first_hash.revision)
+        if own_hash == first_hash:
             self.add_hash(current.name, first_hash)
             self.add_hash(snapshot.name, first_hash)
 

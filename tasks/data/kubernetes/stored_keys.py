@@ -15,8 +15,7 @@ from tasks.data.kubernetes.encryption import (
     sample_stored_values,
 )
 from tasks.data.snapshots.bundle.recovery_bundle import open_intact_bundle
-from tasks.data.snapshots.catalog import SnapshotRepository
-from tasks.data.snapshots.format.age_keys import load_decryption_keys
+from tasks.data.snapshots.repository import Repository
 from tasks.errors import SnapshotError
 from tasks.machines.hosts.control_plane_files import ControlPlaneFiles
 from tasks.machines.hosts.node_files import check_node_files_render
@@ -35,7 +34,7 @@ class StoredKeys(NamedTuple):
     evidence: str
 
 
-def find_stored_keys(repository: SnapshotRepository, as_of: float, samples: Sequence[StoredValue]) -> StoredKeys | None:
+def find_stored_keys(repository: Repository, as_of: float, samples: Sequence[StoredValue]) -> StoredKeys | None:
     """Find the stored keys that decrypt these samples of a database.
 
     The last keys that were stored up to the time of the data are tried, then the first after it: stored changes may be
@@ -59,11 +58,10 @@ def find_stored_keys(repository: SnapshotRepository, as_of: float, samples: Sequ
     entries.sort(key=lambda entry: entry.as_of)
     earlier = [entry for entry in reversed(entries) if entry.as_of <= as_of]
     later = [entry for entry in entries if entry.as_of > as_of]
-    age_keys = load_decryption_keys(repository.cluster.snapshots)
     problems, bundle_errors = list[str](), list[SnapshotError]()
     for candidates in filter(None, (earlier, later)):
         try:
-            entry, bundle = open_intact_bundle(repository, age_keys, candidates)
+            entry, bundle = open_intact_bundle(repository, repository.decryption_keys, candidates)
         except SnapshotError as error:
             emit("warning", error.message)
             bundle_errors.append(error)
@@ -87,7 +85,7 @@ def find_stored_keys(repository: SnapshotRepository, as_of: float, samples: Sequ
     )
 
 
-def expects_stored_keys(repository: SnapshotRepository) -> bool:
+def expects_stored_keys(repository: Repository) -> bool:
     """Whether a drill verifies the keys: if the cluster file asks for them; by default, if a backup has some."""
     cluster = repository.cluster
     if cluster.snapshots.kubernetes_keys is not None:
@@ -96,7 +94,7 @@ def expects_stored_keys(repository: SnapshotRepository) -> bool:
     return is_stored and cluster.snapshots.encryption.enabled and any(host.is_kubeadm_node for host in cluster.hosts)
 
 
-def verify_stored_keys(repository: SnapshotRepository, as_of: float, database: Path) -> str:
+def verify_stored_keys(repository: Repository, as_of: float, database: Path) -> str:
     """Find the keys for a drill, as :func:`find_stored_keys` does, and return what was verified.
 
     There have to be keys.

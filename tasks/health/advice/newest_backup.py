@@ -10,12 +10,11 @@ from tasks.data.copies.stored_copies import list_stored_copies
 from tasks.data.snapshots.catalog import (
     Catalog,
     CatalogEntry,
-    SnapshotRepository,
     check_nothing_newer_deleted,
     newer_data_errors,
     no_snapshot_error,
-    open_repository,
 )
+from tasks.data.snapshots.repository import Repository, open_repository
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.health.advice.evidence import Evidence, NewestBackup
 from tasks.machines.install.identity import find_cluster_uuid
@@ -48,7 +47,7 @@ def find_newest_backup(cluster: Cluster) -> NewestBackup | None:
         return NewestBackup(problems=(error,), stores_missing=True)
 
 
-def summarize_backups(repository: SnapshotRepository) -> NewestBackup:
+def summarize_backups(repository: Repository) -> NewestBackup:
     """Describe the most recent head in the stores, or why there is none."""
     catalogs = repository.catalogs
     store_errors = tuple(repository.failed.values())
@@ -87,7 +86,7 @@ def summarize_backups(repository: SnapshotRepository) -> NewestBackup:
     )
 
 
-def _find_unreadable_data(repository: SnapshotRepository, newest: CatalogEntry) -> tuple[EtcdFlowsError, ...]:
+def _find_unreadable_data(repository: Repository, newest: CatalogEntry) -> tuple[EtcdFlowsError, ...]:
     """Return the errors about data that may be newer than this backup, and can't be used here."""
     store_error = repository.unavailable_store_error
     return (*(store_error.causes if store_error else ()), *newer_data_errors(repository.catalogs, newest))

@@ -10,9 +10,10 @@ from tasks.base.findings import Finding, FindingLevel
 from tasks.base.local.state_dir import cluster_state_dir
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.units import format_age, plural
-from tasks.data.snapshots.catalog import Catalog, describe_lost_snapshots, lost_snapshots_remedy, read_repository
+from tasks.data.snapshots.catalog import Catalog, describe_lost_snapshots, lost_snapshots_remedy
 from tasks.data.snapshots.format.age_keys import load_decryption_keys, missing_age_key_remedy
-from tasks.data.snapshots.format.signing import is_listed_machine, load_signing_key, load_trusted_public_keys
+from tasks.data.snapshots.format.signing import is_listed_machine, load_signing_key
+from tasks.data.snapshots.repository import read_repository
 from tasks.data.snapshots.stores.kinds import create_store_client
 from tasks.data.snapshots.stores.probe import probe_store
 from tasks.data.snapshots.verify.integrity import can_decrypt_snapshot
@@ -32,7 +33,7 @@ def store_access_findings(cluster: Cluster, settings: StoreSettings) -> list[Fin
         return [Finding.ok(f"{settings.name}: {BLOCK_NOT_CHECKED}")]
     store = create_store_client(settings, cluster.name, cluster_state_dir(cluster))
     try:
-        repository = read_repository(cluster, {settings.name: store}, load_trusted_public_keys(cluster))
+        repository = read_repository(cluster, {settings.name: store})
         repository.check_any_store_readable()
         findings = [
             store_catalog_finding(repository.catalogs[0], datetime.now(UTC), Command("snapshots list", cluster=cluster))

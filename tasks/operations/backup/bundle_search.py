@@ -18,9 +18,10 @@ from tasks.data.snapshots.bundle.recovery_bundle import (
     open_recovery_bundle,
     recovery_bundle_key,
 )
-from tasks.data.snapshots.catalog import CatalogEntry, SnapshotRepository, find_named_snapshot, no_snapshot_error
+from tasks.data.snapshots.catalog import CatalogEntry, find_named_snapshot, no_snapshot_error
 from tasks.data.snapshots.format.age_keys import DecryptionKeys
 from tasks.data.snapshots.format.manifest import IMPORTED_KINDS
+from tasks.data.snapshots.repository import Repository
 from tasks.errors import EtcdFlowsError, InputError, ManifestError, Refused, StoreError
 
 _OLDER_FILES_STATE = (
@@ -35,7 +36,7 @@ _UNTRUSTED_BUNDLE_REMEDY = (
 
 
 def find_recovery_bundle(
-    repository: SnapshotRepository, keys: DecryptionKeys | None, selector: str
+    repository: Repository, keys: DecryptionKeys | None, selector: str
 ) -> tuple[CatalogEntry, RecoveryBundle]:
     """Open the bundle of the selected snapshot, from the first store that has an intact copy of it.
 
@@ -70,7 +71,7 @@ def find_recovery_bundle(
     raise _build_unusable_bundle_error(selected, entries, errors)
 
 
-def _select_newest_backup(repository: SnapshotRepository, entries: Sequence[CatalogEntry]) -> CatalogEntry:
+def _select_newest_backup(repository: Repository, entries: Sequence[CatalogEntry]) -> CatalogEntry:
     """Return the newest backup among the entries, which start with the newest; refuse if there may be a newer one."""
     now = datetime.now(UTC)
     # If all are dated in the future, it is this machine's clock that is wrong.
@@ -87,7 +88,7 @@ def _select_newest_backup(repository: SnapshotRepository, entries: Sequence[Cata
     return newest
 
 
-def _check_nothing_newer(repository: SnapshotRepository, newest: CatalogEntry) -> None:
+def _check_nothing_newer(repository: Repository, newest: CatalogEntry) -> None:
     """Refuse if a store can't be read, or has any trace of a newer snapshot that no store has a usable manifest of."""
     choice = Message("to recover the older files: ", Options("--snapshot", newest.id))
     if repository.failed:

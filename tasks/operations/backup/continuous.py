@@ -39,7 +39,6 @@ from tasks.data.snapshots.capture.segment_backlog import (
     upload_permitted_backlog,
 )
 from tasks.data.snapshots.capture.withheld_uploads import check_any_store_gets_data
-from tasks.data.snapshots.catalog import open_repository, read_repository
 from tasks.data.snapshots.format.age_keys import load_encryption_keys
 from tasks.data.snapshots.format.manifest import Manifest, new_snapshot_id
 from tasks.data.snapshots.format.signing import (
@@ -47,8 +46,8 @@ from tasks.data.snapshots.format.signing import (
     check_signing_secret,
     ensure_signing_key,
     format_public_key,
-    load_trusted_public_keys,
 )
+from tasks.data.snapshots.repository import open_repository, read_repository
 from tasks.data.snapshots.segments.files import SegmentContents, fingerprint_record, short_signer_id
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores, run_on_stores
@@ -224,7 +223,7 @@ class ChangeRecorder:
         cluster = self.cluster
         # The backlog is listed before the stores are read, to miss none that a restore is just uploading.
         backlog = list_backlog_segments(prepare_segment_backlog_dir(cluster), stores)
-        repository = read_repository(cluster, stores, load_trusted_public_keys(cluster), STORE_PATIENCE_SECONDS)
+        repository = read_repository(cluster, stores, patience=STORE_PATIENCE_SECONDS)
         point = find_resume_point(
             repository.catalogs,
             members.cluster_id,

@@ -15,7 +15,6 @@ from types import TracebackType
 from typing import Self
 
 from tasks.base.config.cluster import Cluster
-from tasks.base.config.release import ReleaseSpec
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.artifacts import publish_blocks
 from tasks.base.output.blocks import Notes, Table
@@ -24,12 +23,9 @@ from tasks.base.output.progress import emit, report_phase
 from tasks.base.output.units import format_duration, format_size, format_time
 from tasks.base.run import current_run, is_mistake_in_form, task
 from tasks.data.copies.latest import find_snapshot
-from tasks.data.snapshots.catalog import Catalog, CatalogEntry, SnapshotRepository
-from tasks.data.snapshots.download.fetch import download_snapshot
-from tasks.data.snapshots.format.age_keys import DecryptionKeys
-from tasks.data.snapshots.format.marks import FailedDrill, VerifiedContents, write_mark
-from tasks.data.snapshots.format.signing import ensure_signing_key
-from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry
+from tasks.data.snapshots.format.marks import FailedDrill, VerifiedContents
+from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.verify.drills import DrillRecord
 from tasks.data.snapshots.verify.integrity import (
     VerificationResult,
@@ -89,7 +85,6 @@ class Drill:
     ``StoreCorrupt`` or ``SnapshotDamaged`` if the snapshot is damaged; other errors say nothing about the snapshot.
 
     Args:
-        release: The source of etcd's programs; those of the snapshot's minor version are used.
         scratch_parent: Directory with space for two copies of the database; None for $TMPDIR or /var/tmp.
     """
 
@@ -98,18 +93,9 @@ class Drill:
     _status: EtcdutlSnapshotStatus
     _client: EtcdClient
 
-    def __init__(
-        self,
-        entry: CatalogEntry,
-        store: SnapshotStore,
-        keys: DecryptionKeys | None,
-        release: ReleaseSpec,
-        scratch_parent: Path | None = None,
-    ) -> None:
+    def __init__(self, repository: Repository, entry: CatalogEntry, scratch_parent: Path | None = None) -> None:
+        self._repository = repository
         self._entry = entry
-        self._store = store
-        self._keys = keys
-        self._release = release
         self._scratch_parent = scratch_parent
         self._manifest = entry.manifest
         self._resources = ExitStack()
@@ -137,10 +123,10 @@ class Drill:
         """Fetch etcd's programs and the snapshot; for a point in time, also apply the stored changes to it."""
         with self._timed("fetch etcd's programs"):
             self._binaries = ensure_local_etcd_binaries(
-                release_for_snapshot(self._release, self._manifest.etcd_version)
+                release_for_snapshot(self._repository.cluster.release, self._manifest.etcd_version)
             )
         with self._timed("fetch and decrypt the snapshot"):
-            rebuilt = download_snapshot(self._entry, self._store, self._keys, self.database).rebuilt
+            rebuilt = self._repository.download(self._entry, self.database).rebuilt
         if rebuilt:
             self._manifest = manifest_at_revision(self._manifest, rebuilt.revision)
 
@@ -211,7 +197,7 @@ def _check_member_accepts_writes(client: EtcdClient, value: bytes) -> None:
         )
 
 
-def choose_drill_state(repository: SnapshotRepository, selector: str) -> CatalogEntry:
+def choose_drill_state(repository: Repository, selector: str) -> CatalogEntry:
     """Find the snapshot or the point in time to restore, and announce it.
 
     Args:
@@ -242,7 +228,7 @@ def _random_selector(catalogs: Iterable[Catalog]) -> str:
 
 
 @task("record-result")
-def record_drill(repository: SnapshotRepository, entry: CatalogEntry, outcome: DrillOutcome) -> bool:
+def record_drill(repository: Repository, entry: CatalogEntry, outcome: DrillOutcome) -> bool:
     """Store the signed result of a drill, and return whether that was possible.
 
     Otherwise only warn: this machine's credentials may be meant only to read.
@@ -255,20 +241,17 @@ def record_drill(repository: SnapshotRepository, entry: CatalogEntry, outcome: D
     return True
 
 
-def _write_drill_records(repository: SnapshotRepository, entry: CatalogEntry, outcome: DrillOutcome) -> None:
-    signing_key = ensure_signing_key(repository.cluster)
-    store, now = repository.stores[entry.store], datetime.now(UTC)
+def _write_drill_records(repository: Repository, entry: CatalogEntry, outcome: DrillOutcome) -> None:
     if entry.recovery_target and outcome.damage and outcome.level != "stored":  # the snapshot itself may be valid
-        write_mark(store, FailedDrill.create(entry.manifest, now, outcome.damage), signing_key)
+        repository.mark(entry.store, FailedDrill.create(entry.manifest, datetime.now(UTC), outcome.damage))
         return
     # The first record is for the drill. A second one, for damaged bytes, counts until the store has a valid copy.
     for level in dict.fromkeys(("restored", outcome.level)):
-        result = replace(outcome, level=level)
-        record_verification(entry, store, result, signing_key, datetime.now(UTC))
+        record_verification(repository, entry, replace(outcome, level=level), datetime.now(UTC))
 
 
 @contextmanager
-def record_drill_errors(repository: SnapshotRepository, entry: CatalogEntry) -> Iterator[None]:
+def record_drill_errors(repository: Repository, entry: CatalogEntry) -> Iterator[None]:
     """Record an error that ends the block as a failed drill, for check-cluster on any machine.
 
     It says nothing about the snapshot, which stays valid. A drill that lacks a key or a store has not started,
@@ -281,7 +264,7 @@ def record_drill_errors(repository: SnapshotRepository, entry: CatalogEntry) -> 
     except EtcdFlowsError as error:
         with suppress(EtcdFlowsError):  # the first error matters more
             mark = FailedDrill.create(entry.manifest, datetime.now(UTC), str(error.message))
-            write_mark(repository.stores[entry.store], mark, ensure_signing_key(repository.cluster))
+            repository.mark(entry.store, mark)
         raise
 
 

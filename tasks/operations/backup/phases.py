@@ -22,11 +22,11 @@ from tasks.data.copies.latest import find_snapshot
 from tasks.data.copies.missing_data import build_confirmation_command
 from tasks.data.snapshots.capture.member import SnapshotCapture, get_capture_method, open_snapshot_capture
 from tasks.data.snapshots.capture.upload import CompletedBackup, StoredSnapshot, build_backup_request, capture_to_stores
-from tasks.data.snapshots.catalog import Catalog, read_catalog
-from tasks.data.snapshots.format.age_keys import load_decryption_keys, load_recipients
+from tasks.data.snapshots.catalog import Catalog
+from tasks.data.snapshots.format.age_keys import load_recipients
 from tasks.data.snapshots.format.manifest import Manifest, SnapshotKind
 from tasks.data.snapshots.format.marks import VerificationLevel
-from tasks.data.snapshots.format.signing import ensure_signing_key, load_trusted_public_keys
+from tasks.data.snapshots.repository import read_repository
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.phase import StorePhase, StoreResults
 from tasks.data.snapshots.verify.integrity import make_snapshot_inspector, record_verification, verify_snapshot_copy
@@ -309,13 +309,11 @@ def _verify_copies(backup: Backup, _context: RunContext) -> None:
 
 
 def _verify_copy(backup: Backup, store: SnapshotStore) -> None:
-    cluster = backup.cluster
-    catalog = read_catalog(store, cluster.name, load_trusted_public_keys(cluster))
-    entry = find_snapshot([catalog], backup.snapshot.manifest.id)
-    result = verify_snapshot_copy(
-        entry, store, load_decryption_keys(cluster.snapshots), inspector=backup.inspect_database
-    )
-    record_verification(entry, store, result, ensure_signing_key(cluster), datetime.now(UTC))
+    repository = read_repository(backup.cluster, {store.name: store})
+    repository.check_any_store_readable()
+    entry = find_snapshot(repository.catalogs, backup.snapshot.manifest.id)
+    result = verify_snapshot_copy(repository, entry, inspector=backup.inspect_database)
+    record_verification(repository, entry, result, datetime.now(UTC))
     if result.damage:
         raise SnapshotError(result.damage, state="the snapshot is kept and marked as damaged", remedy=result.remedy)
     key_count = (result.contents and result.contents.keys) or 0

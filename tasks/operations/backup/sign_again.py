@@ -17,7 +17,7 @@ from tasks.base.messages import Command, Message
 from tasks.base.output.progress import emit, report_if_slow
 from tasks.base.output.units import format_time, plural
 from tasks.data.snapshots.capture.segment_backlog import list_backlog_segments, prepare_segment_backlog_dir
-from tasks.data.snapshots.catalog import SnapshotRepository, describe_lost_snapshots, lost_snapshots_remedy
+from tasks.data.snapshots.catalog import describe_lost_snapshots, lost_snapshots_remedy
 from tasks.data.snapshots.format.manifest import is_snapshot_id
 from tasks.data.snapshots.format.signing import (
     SigningKey,
@@ -27,6 +27,7 @@ from tasks.data.snapshots.format.signing import (
     sign_object,
     verify_signed_object,
 )
+from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.segments.files import MAX_SEGMENT_BYTES, parse_segment_key, short_signer_id
 from tasks.data.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES, ObjectInfo, SnapshotStore, collect_listing
 from tasks.data.snapshots.stores.confirmation import read_confirmed
@@ -117,7 +118,7 @@ def find_signed_objects(store: SnapshotStore, public_key: str) -> list[SignedObj
         return [signed for signed in readers.map(verify, candidates) if signed]
 
 
-def find_incomplete_stores(repository: SnapshotRepository, public_key: str) -> dict[str, EtcdFlowsError]:
+def find_incomplete_stores(repository: Repository, public_key: str) -> dict[str, EtcdFlowsError]:
     """Return an error for each store that may have more objects of this key than it lists here and now."""
     errors = dict[str, EtcdFlowsError]()
     state = "only the objects that the store lists can be signed"

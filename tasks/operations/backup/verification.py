@@ -15,11 +15,11 @@ from tasks.base.output.progress import emit, report_phase
 from tasks.base.output.units import format_size, plural
 from tasks.base.run import is_mistake_in_form, task
 from tasks.data.copies.latest import find_snapshot
-from tasks.data.snapshots.catalog import Catalog, CatalogEntry, SnapshotRepository, read_repository
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry
 from tasks.data.snapshots.format.age_keys import DecryptionKeys
 from tasks.data.snapshots.format.manifest import manifest_key
-from tasks.data.snapshots.format.marks import Damage, Unreadable, write_mark
-from tasks.data.snapshots.format.signing import SigningKey, load_trusted_public_keys
+from tasks.data.snapshots.format.marks import Damage, Unreadable
+from tasks.data.snapshots.repository import Repository, read_repository
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.verify.integrity import VerificationResult, record_verification
 from tasks.data.snapshots.verify.rotation import (
@@ -39,7 +39,7 @@ from tasks.errors import EtcdFlowsError, LockHeld, StoreError, StoreMissing, joi
 from tasks.health.checks.stored_backups import damage_findings
 
 #: Verifies one copy; see :func:`~tasks.data.snapshots.verify.integrity.verify_snapshot_copy`.
-CopyVerifier = Callable[[CatalogEntry, SnapshotStore], VerificationResult]
+CopyVerifier = Callable[[Repository, CatalogEntry], VerificationResult]
 
 
 @dataclass(frozen=True)
@@ -155,11 +155,7 @@ def select_copies(
 
 @task("verify-copies")
 def verify_copies(
-    repository: SnapshotRepository,
-    queue: VerificationQueue,
-    open_copy: CopyVerifier,
-    signing_key: SigningKey,
-    deadline: float,
+    repository: Repository, queue: VerificationQueue, open_copy: CopyVerifier, deadline: float
 ) -> VerificationRun:
     """Verify the chosen copies one after the other, and record each result.
 
@@ -180,13 +176,13 @@ def verify_copies(
         if time.monotonic() > deadline:
             emit("warning", "time limit reached: the next run verifies the others")
             break
-        store, changes = repository.stores[entry.store], changes_by_store[entry.store].get(entry.id, AssignedChanges())
+        changes = changes_by_store[entry.store].get(entry.id, AssignedChanges())
         verb, verify_copy = ("open", open_copy) if entry in queue.to_open else ("read", compare_snapshot_copy)
         with report_phase(f"{verb} {entry.id} in {entry.store} ({format_size(entry.manifest.db_bytes)})"):
             try:
-                copy = _read_copy(entry, changes, store, verify_copy)
+                copy = _read_copy(repository, entry, changes, verify_copy)
                 copies.append(copy)
-                _record_result(copy, store, signing_key, has_key=entry not in queue.undecryptable)
+                _record_result(repository, copy, has_key=entry not in queue.undecryptable)
             except StoreError as error:
                 store_errors[entry.store] = error
                 emit("failed", error.message, host=entry.store)
@@ -199,10 +195,11 @@ def verify_copies(
 
 
 def _read_copy(
-    entry: CatalogEntry, changes: AssignedChanges, store: SnapshotStore, verify_copy: CopyVerifier
+    repository: Repository, entry: CatalogEntry, changes: AssignedChanges, verify_copy: CopyVerifier
 ) -> CopyVerification:
+    store = repository.stores[entry.store]
     try:
-        result = verify_copy(entry, store)
+        result = verify_copy(repository, entry)
     except EtcdFlowsError as error:
         if isinstance(error, StoreMissing) and _is_removed(entry, store):
             return CopyVerification(entry)
@@ -221,21 +218,19 @@ def _is_removed(entry: CatalogEntry, store: SnapshotStore) -> bool:
     return store.head(manifest_key(entry.id)) is None
 
 
-def _record_result(copy: CopyVerification, store: SnapshotStore, signing_key: SigningKey, *, has_key: bool) -> None:
-    now = datetime.now(UTC)
+def _record_result(repository: Repository, copy: CopyVerification, *, has_key: bool) -> None:
+    entry, now = copy.entry, datetime.now(UTC)
     if copy.result is None:
         for mark_type in copy.new_damage_kinds:
-            write_mark(store, mark_type.create(copy.entry.manifest, now, copy.damaged_parts[mark_type]), signing_key)
+            repository.mark(entry.store, mark_type.create(entry.manifest, now, copy.damaged_parts[mark_type]))
     elif copy.result.damage:
-        record_verification(copy.entry, store, copy.result, signing_key, now)
+        record_verification(repository, entry, copy.result, now)
     else:
-        record_intact_snapshot(copy.entry, store, copy.result, copy.damaged_parts, signing_key, now, has_key=has_key)
+        record_intact_snapshot(repository, entry, copy.result, copy.damaged_parts, now, has_key=has_key)
 
 
 @task("read-results")
-def add_known_damage(
-    repository: SnapshotRepository, verification: VerificationRun, *, only_chosen: bool
-) -> VerificationRun:
+def add_known_damage(repository: Repository, verification: VerificationRun, *, only_chosen: bool) -> VerificationRun:
     """Read the stores again, and add the damage that check-cluster reports from now on.
 
     Args:
@@ -243,7 +238,7 @@ def add_known_damage(
     """
     cluster = repository.cluster
     stores = {name: store for name, store in repository.stores.items() if name not in verification.store_errors}
-    updated = read_repository(cluster, stores, load_trusted_public_keys(cluster))
+    updated = read_repository(cluster, stores)
     chosen_ids = {entry.id for entry in verification.queue.chosen} if only_chosen else None
     findings = tuple(damage_findings(cluster, updated.catalogs, chosen_ids))
     return replace(verification, known_damage=findings, store_errors={**verification.store_errors, **updated.failed})

@@ -21,7 +21,8 @@ from tasks.data.cluster.state import ClusterState
 from tasks.data.copies.missing_data import describe_missing_heads
 from tasks.data.copies.old_directories import find_heads_on_hosts, is_directory_stored
 from tasks.data.copies.retention_rules import SAFETY_SNAPSHOT_KEEP_DAYS
-from tasks.data.snapshots.catalog import Catalog, CatalogEntry, open_repository
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry
+from tasks.data.snapshots.repository import open_repository
 from tasks.errors import Refused
 from tasks.health.advice.live import diagnose_cluster
 from tasks.machines.hosts.facts import HostFacts

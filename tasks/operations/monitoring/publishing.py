@@ -8,8 +8,8 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message, Wording
 from tasks.base.output.progress import emit
 from tasks.data.cluster.facts import gather_certificate_facts
-from tasks.data.snapshots.catalog import Catalog, read_repository
-from tasks.data.snapshots.format.signing import load_trusted_public_keys
+from tasks.data.snapshots.catalog import Catalog
+from tasks.data.snapshots.repository import read_repository
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.errors import EtcdFlowsError
@@ -86,7 +86,7 @@ def _read_store_metrics(
     """Metrics about all stores, and about the last recorded drill."""
     try:
         with nullcontext(stores) if stores else open_cluster_stores(cluster) as opened:
-            repository = read_repository(cluster, opened, load_trusted_public_keys(cluster), known=known_catalogs)
+            repository = read_repository(cluster, opened, known=known_catalogs)
         now = datetime.now(UTC)
     except EtcdFlowsError as error:
         emit("warning", Message("no metrics about the stores: ", error.message))

@@ -14,9 +14,9 @@ from tasks.data.cluster.faults import find_ended_members, find_silent_members, u
 from tasks.data.cluster.fencing import check_old_members_fenced, members_outside_cluster_file, unfenced_members_error
 from tasks.data.cluster.member_probe import describe_refused_handshakes, try_handshakes
 from tasks.data.cluster.state import ClusterState, dead_host_args
-from tasks.data.snapshots.catalog import check_snapshot_listed, read_repository
+from tasks.data.snapshots.catalog import check_snapshot_listed
 from tasks.data.snapshots.format.manifest import is_name_of_snapshot
-from tasks.data.snapshots.format.signing import load_trusted_public_keys
+from tasks.data.snapshots.repository import read_repository
 from tasks.data.snapshots.segments.recovery_target import parse_recovery_target
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores, run_on_stores
 from tasks.data.snapshots.stores.manifests import list_manifest_ids
@@ -82,7 +82,7 @@ def check_snapshot_exists(cluster: Cluster, choice: SnapshotChoice) -> None:
         if failed or any(is_name_of_snapshot(name, listed_id) for ids in listed_ids.values() for listed_id in ids):
             return
         # Only the catalogs have the deleted snapshots, and what the error says about the others.
-        repository = read_repository(cluster, stores, load_trusted_public_keys(cluster), _STORE_PATIENCE_SECONDS)
+        repository = read_repository(cluster, stores, patience=_STORE_PATIENCE_SECONDS)
         if not repository.failed:
             check_snapshot_listed(repository.catalogs, name)
 

@@ -17,7 +17,6 @@ from tasks.base.messages import Command, Message, Options
 from tasks.base.output.progress import emit
 from tasks.base.output.units import format_size, format_time
 from tasks.base.overrides import Override
-from tasks.base.run import current_run
 from tasks.data.copies.latest import (
     find_latest_stored_state,
     find_skipped_newer_snapshots,
@@ -26,7 +25,7 @@ from tasks.data.copies.latest import (
 )
 from tasks.data.copies.stored_copies import list_stored_copies
 from tasks.data.snapshots.capture.importing import read_file_pieces, verify_database_file
-from tasks.data.snapshots.catalog import Catalog, CatalogEntry, SnapshotRepository, newer_data_errors
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry, newer_data_errors
 from tasks.data.snapshots.database.contents import (
     DatabaseContents,
     DatabaseDigest,
@@ -35,12 +34,10 @@ from tasks.data.snapshots.database.contents import (
 )
 from tasks.data.snapshots.database.unpacking import is_packed_file, unpack_snapshot_file
 from tasks.data.snapshots.display.snapshots import describe_rebuilt_state
-from tasks.data.snapshots.download.fetch import FetchedSnapshot, download_snapshot
-from tasks.data.snapshots.download.pending_changes import open_repository_with_pending_changes
-from tasks.data.snapshots.format.age_keys import load_decryption_keys
+from tasks.data.snapshots.download.fetch import FetchedSnapshot
 from tasks.data.snapshots.format.manifest import ManifestMember
-from tasks.data.snapshots.format.marks import make_verification_mark, write_mark
-from tasks.data.snapshots.format.signing import ensure_signing_key
+from tasks.data.snapshots.repository import Repository
+from tasks.data.snapshots.repository.pending_changes import open_repository_with_pending_changes
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.data.snapshots.verify.temporary_member import verify_database_pages
 from tasks.errors import (
@@ -102,7 +99,7 @@ def fetch_source(
 
 
 def fetch_stored_source(
-    repository: SnapshotRepository,
+    repository: Repository,
     choice: SnapshotChoice,
     accept: Collection[str],
     scratch: Path,
@@ -113,7 +110,14 @@ def fetch_stored_source(
     """Like :func:`fetch_source`, from stores that were read already."""
     repository.check_any_store_readable()
     repository, entry = _select_snapshot(repository, choice, accept, uuid)
-    return _fetch_any_copy(repository, entry, choice, scratch, marks_damage=marks_damage)
+    emit("info", f"fetching {entry.id} ({format_size(entry.manifest.db_bytes)}) from {entry.store}")
+    try:
+        fetched = repository.fetch(entry, scratch / f"{entry.id}.db", marks_damage=marks_damage)
+        _check_time_is_known(fetched, choice.option)
+        return _read_fetched_source(repository, fetched)
+    except (SnapshotDamaged, StoreCorrupt) as error:
+        _add_fallback(error, repository, entry, choice.option)
+        raise
 
 
 def _copy_named_file(path: Path, scratch: Path) -> Path:
@@ -132,39 +136,7 @@ def _copy_named_file(path: Path, scratch: Path) -> Path:
     return target
 
 
-def _fetch_any_copy(
-    repository: SnapshotRepository, entry: CatalogEntry, choice: SnapshotChoice, scratch: Path, *, marks_damage: bool
-) -> RestoreSource:
-    """Fetch a snapshot; if it is damaged, from the next store that has it. If none has, name the data before it."""
-    catalogs = repository.catalogs
-    while True:
-        try:
-            return _fetch_copy(repository, entry, scratch, choice.option)
-        except (SnapshotDamaged, StoreCorrupt) as error:
-            if marks_damage and isinstance(error, StoreCorrupt):  # other damage may be in the changes after it
-                _mark_as_damaged(repository, entry, error)
-            catalogs = tuple(catalog for catalog in catalogs if catalog.store != entry.store)
-            if other_copy := _find_other_copy(catalogs, entry):
-                emit("warning", Message(f"skipped: {entry.name} in {entry.store}: ", error.message))
-                entry = other_copy
-                (scratch / f"{entry.id}.db").unlink(missing_ok=True)
-                continue
-            _add_fallback(error, repository, entry, choice.option)
-            raise
-
-
-def _mark_as_damaged(repository: SnapshotRepository, entry: CatalogEntry, error: StoreCorrupt) -> None:
-    """Let every machine know, so that no advice offers that copy again, and no report says that it keeps writes."""
-    if current_run().is_plan_only:
-        return
-    mark = make_verification_mark(entry.manifest, "stored", datetime.now(UTC), failure=str(error.message))
-    try:
-        write_mark(repository.stores[entry.store], mark, ensure_signing_key(repository.cluster))
-    except EtcdFlowsError as store_error:
-        emit("warning", Message(f"{entry.id} could not be marked as damaged in {entry.store}: ", store_error.message))
-
-
-def _add_fallback(error: EtcdFlowsError, repository: SnapshotRepository, entry: CatalogEntry, option: str) -> None:
+def _add_fallback(error: EtcdFlowsError, repository: Repository, entry: CatalogEntry, option: str) -> None:
     """Name the last state before the damaged data in the error's remedy."""
     fallback = find_fallback(error, repository.filter_by_cluster_uuid(entry.manifest.cluster_uuid).catalogs, entry)
     if isinstance(error, ChangesUnreadable):
@@ -174,16 +146,6 @@ def _add_fallback(error: EtcdFlowsError, repository: SnapshotRepository, entry: 
         error.remedy = Message("restore the backup before it: ", Options(option, fallback))
     else:
         error.remedy = Message("there is no earlier backup; to list all snapshots: ", Command("snapshots list"))
-
-
-def _find_other_copy(catalogs: Sequence[Catalog], entry: CatalogEntry) -> CatalogEntry | None:
-    """The same state in these stores; None if they lack it, or if it is known only by its time."""
-    if entry.recovery_target and not entry.recovery_target.revision:
-        return None
-    try:
-        return find_snapshot(catalogs, entry.name) if catalogs else None
-    except InputError, Refused:
-        return None
 
 
 def find_fallback(error: EtcdFlowsError, catalogs: Sequence[Catalog], entry: CatalogEntry) -> str:
@@ -209,9 +171,9 @@ def find_fallback(error: EtcdFlowsError, catalogs: Sequence[Catalog], entry: Cat
     return earlier.name
 
 
-def _check_time_is_known(entry: CatalogEntry, fetched: FetchedSnapshot, option: str) -> None:
+def _check_time_is_known(fetched: FetchedSnapshot, option: str) -> None:
     """Refuse a time for which only an earlier state is known; the operator can name that one."""
-    target, rebuilt = entry.recovery_target, fetched.rebuilt
+    target, rebuilt = fetched.entry.recovery_target, fetched.rebuilt
     if target and not target.revision and rebuilt and rebuilt.was_recorder_behind:
         known_until = format_time(rebuilt.time)
         raise Refused(
@@ -228,13 +190,8 @@ def _check_time_is_known(entry: CatalogEntry, fetched: FetchedSnapshot, option: 
         )
 
 
-def _fetch_copy(repository: SnapshotRepository, entry: CatalogEntry, scratch: Path, option: str) -> RestoreSource:
-    cluster = repository.cluster
-    emit("info", f"fetching {entry.id} ({format_size(entry.manifest.db_bytes)}) from {entry.store}")
-    store, target = repository.stores[entry.store], scratch / f"{entry.id}.db"
-    fetched = download_snapshot(entry, store, load_decryption_keys(cluster.snapshots), target)
-    _check_time_is_known(entry, fetched, option)
-    path = fetched.path
+def _read_fetched_source(repository: Repository, fetched: FetchedSnapshot) -> RestoreSource:
+    cluster, entry, path = repository.cluster, fetched.entry, fetched.path
     with ContextThreadPool(1) as pool:  # in parallel, on two cores
         page_check = pool.submit(verify_database_pages, path, fetch_worker_tools(cluster))
         contents = read_database_contents(path)
@@ -261,7 +218,7 @@ def _fetch_copy(repository: SnapshotRepository, entry: CatalogEntry, scratch: Pa
     )
 
 
-def _find_timeline_number(repository: SnapshotRepository, entry: CatalogEntry) -> int:
+def _find_timeline_number(repository: Repository, entry: CatalogEntry) -> int:
     """The number of a snapshot's timeline; 0 if it is unknown. Without SSH, only other backups show it."""
     if entry.manifest.timeline:
         return entry.manifest.timeline.number
@@ -270,8 +227,8 @@ def _find_timeline_number(repository: SnapshotRepository, entry: CatalogEntry) -
 
 
 def _select_snapshot(
-    repository: SnapshotRepository, choice: SnapshotChoice, accept: Collection[str], uuid: str
-) -> tuple[SnapshotRepository, CatalogEntry]:
+    repository: Repository, choice: SnapshotChoice, accept: Collection[str], uuid: str
+) -> tuple[Repository, CatalogEntry]:
     """Find the chosen snapshot; also returns the part of the repository that was searched.
 
     Raises:
@@ -301,7 +258,7 @@ def _select_snapshot(
     return repository, entry
 
 
-def _note_outvoted(repository: SnapshotRepository, entry: CatalogEntry) -> tuple[str, ...]:
+def _note_outvoted(repository: Repository, entry: CatalogEntry) -> tuple[str, ...]:
     """A note if the snapshot is probably damaged: once all members have it, no check shows that any more."""
     stored_copies = list_stored_copies(repository.catalogs).copies
     outvoted = [copy for copy in stored_copies if copy.name == entry.id and copy.is_outvoted]
@@ -317,9 +274,7 @@ def _access_notes(entry: CatalogEntry) -> tuple[str, ...]:
     )
 
 
-def add_store_contents(
-    cluster: Cluster, source: RestoreSource, known: SnapshotRepository | None = None
-) -> RestoreSource:
+def add_store_contents(cluster: Cluster, source: RestoreSource, known: Repository | None = None) -> RestoreSource:
     """Add what the stores have to data that is not from them. They are optional, but their newest revision counts.
 
     Args:
@@ -340,7 +295,7 @@ def add_store_contents(
     return replace(source, others=others)
 
 
-def _describe_stores(repository: SnapshotRepository) -> OtherCopies:
+def _describe_stores(repository: Repository) -> OtherCopies:
     members = tuple[ManifestMember, ...]()
     with suppress(InputError, Refused):  # there may be no regular backup, or it is unclear which is the latest
         members = find_latest_stored_state(repository.catalogs).manifest.members

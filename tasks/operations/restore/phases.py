@@ -12,7 +12,7 @@ from tasks.base.output.units import format_size, plural
 from tasks.data.copies.restored_data import RestoredState
 from tasks.data.kubernetes.api_server import plan_api_check
 from tasks.data.snapshots.capture.tasks import take_snapshot
-from tasks.data.snapshots.download.pending_changes import upload_pending_changes
+from tasks.data.snapshots.repository.pending_changes import upload_pending_changes
 from tasks.machines.install.actions import StartMember
 from tasks.machines.install.binaries import plan_install_etcd, plan_version_switch
 from tasks.machines.install.data_dirs import (

@@ -3,7 +3,7 @@
 A source that can't be read shows nothing: a restore must not depend on it.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -15,12 +15,10 @@ from tasks.data.clients.stored_users import StoredUsers, read_stored_users
 from tasks.data.cluster.state import ClusterState, data_dir_timeline_number, unmanaged_timeline_number
 from tasks.data.snapshots.capture.remote_database import open_remote_database
 from tasks.data.snapshots.capture.tasks import SavedSnapshot
-from tasks.data.snapshots.catalog import CatalogEntry
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry
 from tasks.data.snapshots.database.bolt_file import BoltFile
 from tasks.data.snapshots.database.contents import read_auth_status
-from tasks.data.snapshots.download.fetch import download_snapshot
-from tasks.data.snapshots.format.age_keys import load_decryption_keys
-from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
+from tasks.data.snapshots.repository import reopen_repository
 from tasks.data.snapshots.verify.temporary_member import MEMBER_DB_PATH
 from tasks.errors import EtcdFlowsError
 from tasks.machines.etcd.members import UNUSED_AUTH, AuthStatus
@@ -65,7 +63,7 @@ def read_previous_users(
                 yield directory.content
         owner, newest = source.others.owner, find_newest_snapshot(source.others.catalogs)
         if owner and newest and newest.manifest.timeline and newest.manifest.timeline.number == timeline:
-            yield _read_snapshot(owner, newest, scratch, read_stored_users)
+            yield _read_snapshot(owner, source.others.catalogs, newest, scratch, read_stored_users)
 
     # Revisions of users can be compared only within a timeline. A member that refuses our requests shows none.
     if previous and previous.status.revision:
@@ -132,18 +130,18 @@ def _read_stores(source: RestoreSource, scratch: Path, *, may_download: bool) ->
     if newest.id == source.name.partition("@")[0]:
         in_snapshot = AuthStatus(source.contents.auth_enabled, source.contents.auth_revision)
     elif in_snapshot is None and in_changes is None and may_download:
-        in_snapshot = _read_snapshot(owner, newest, scratch, read_auth_status)
+        in_snapshot = _read_snapshot(owner, catalogs, newest, scratch, read_auth_status)
     return select_stored_auth(newest, in_snapshot, in_changes)
 
 
 def _read_snapshot[T](
-    owner: Cluster, entry: CatalogEntry, scratch: Path, read_file: Callable[[BoltFile], T]
+    owner: Cluster, catalogs: Sequence[Catalog], entry: CatalogEntry, scratch: Path, read_file: Callable[[BoltFile], T]
 ) -> T | None:
     emit("info", f"fetching {entry.id}, the newest snapshot, to see who had access")
     path = scratch / f"newest-{entry.id}.db"
     try:
-        with suppress(EtcdFlowsError), open_cluster_stores(owner, entry.store) as stores:
-            download_snapshot(entry, stores[entry.store], load_decryption_keys(owner.snapshots), path)
+        with suppress(EtcdFlowsError), reopen_repository(owner, catalogs) as repository:
+            repository.fetch(entry, path)
             with BoltFile(path) as file:
                 return read_file(file)
         return None

@@ -33,7 +33,7 @@ from tasks.data.copies.restored_data import (
 from tasks.data.copies.stored_copies import StoredCopies, list_stored_copies
 from tasks.data.kubernetes.api_server import find_api_servers
 from tasks.data.snapshots.capture.remote_database import read_remote_database_revision
-from tasks.data.snapshots.catalog import open_repository
+from tasks.data.snapshots.repository import open_repository
 from tasks.data.snapshots.verify.temporary_member import local_scratch_directory
 from tasks.errors import EtcdFlowsError, InputError, SnapshotDamaged
 from tasks.machines.hosts.facts import DataDir

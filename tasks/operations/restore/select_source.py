@@ -21,9 +21,10 @@ from tasks.data.copies.latest import find_skipped_newer_snapshots
 from tasks.data.copies.restore_choice import RestoreSurvey, choose_data_to_restore, copy_named_data_dir
 from tasks.data.copies.restored_data import compare_only_head
 from tasks.data.copies.survey import CopySurvey
-from tasks.data.snapshots.catalog import Catalog, SnapshotRepository, find_named_snapshot
+from tasks.data.snapshots.catalog import Catalog, find_named_snapshot
 from tasks.data.snapshots.database.unpacking import is_packed_file
-from tasks.data.snapshots.download.pending_changes import open_repository_with_pending_changes
+from tasks.data.snapshots.repository import Repository
+from tasks.data.snapshots.repository.pending_changes import open_repository_with_pending_changes
 from tasks.errors import EtcdFlowsError, Refused, SnapshotDamaged, SnapshotError, StoreCorrupt, join_remedies
 from tasks.health.advice.newest_backup import summarize_backups
 from tasks.health.advice.restore import build_salvage_command, list_other_sources
@@ -69,7 +70,7 @@ def select_restore_source(
         return fetch_source(cluster, replace(choice, is_data_lost=not has_data), accept, scratch, uuid)
 
     if not cluster.snapshots.stores:
-        return _fetch_newest_data(state, SnapshotRepository(cluster, {}, (), {}), (), choice, accept, scratch)
+        return _fetch_newest_data(state, Repository(cluster, {}, (), {}), (), choice, accept, scratch)
     with open_repository_with_pending_changes(cluster, choice.store, only_latest=True) as repository:
         if not _needs_omitted_snapshots(state, repository):
             return _fetch_newest_of_cluster(state, repository, choice, accept, scratch)
@@ -77,7 +78,7 @@ def select_restore_source(
         return _fetch_newest_of_cluster(state, repository, choice, accept, scratch)
 
 
-def _needs_omitted_snapshots(state: ClusterState, repository: SnapshotRepository) -> bool:
+def _needs_omitted_snapshots(state: ClusterState, repository: Repository) -> bool:
     """Whether a member has stopped among backups that were not read: only those show if the others lost its writes."""
     data_dirs = [facts.data_dir for name, facts in state.facts.items() if name not in state.views]
     times = [time for data_dir in data_dirs for time in (data_dir.database_written, data_dir.log_written) if time]
@@ -85,7 +86,7 @@ def _needs_omitted_snapshots(state: ClusterState, repository: SnapshotRepository
 
 
 def _fetch_newest_of_cluster(
-    state: ClusterState, repository: SnapshotRepository, choice: SnapshotChoice, accept: Collection[str], scratch: Path
+    state: ClusterState, repository: Repository, choice: SnapshotChoice, accept: Collection[str], scratch: Path
 ) -> RestoreSource:
     own_snapshots = repository.filter_by_cluster_uuid(find_cluster_uuid(state.cluster, state.facts))
     _check_newest_data_usable(own_snapshots, accept)
@@ -94,7 +95,7 @@ def _fetch_newest_of_cluster(
 
 def _fetch_newest_data(
     state: ClusterState,
-    repository: SnapshotRepository,
+    repository: Repository,
     catalogs: Sequence[Catalog],
     choice: SnapshotChoice,
     accept: Collection[str],
@@ -156,7 +157,7 @@ def compare_approved_source(state: ClusterState, source: RestoreSource, scratch:
 
 def _fetch_head(
     survey: RestoreSurvey,
-    repository: SnapshotRepository,
+    repository: Repository,
     head: DataCopy,
     choice: SnapshotChoice,
     accept: Collection[str],
@@ -186,7 +187,7 @@ def _fetch_head(
     return add_store_contents(state.cluster, source, repository)
 
 
-def _check_newest_data_usable(repository: SnapshotRepository, accept: Collection[str]) -> None:
+def _check_newest_data_usable(repository: Repository, accept: Collection[str]) -> None:
     """Check that the newest data in the stores can be used.
 
     Raises:

@@ -10,10 +10,9 @@ from tasks.base.overrides import Override
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry
 from tasks.data.snapshots.database.contents import read_database_auth
 from tasks.data.snapshots.download.fetch import FetchedSnapshot
-from tasks.data.snapshots.format.age_keys import load_decryption_keys
 from tasks.data.snapshots.format.manifest import IMPORTED_KINDS
-from tasks.data.snapshots.segments.files import read_segment, segment_sort_key
-from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
+from tasks.data.snapshots.repository import reopen_repository
+from tasks.data.snapshots.segments.files import segment_sort_key
 from tasks.errors import EtcdFlowsError, Refused, SnapshotDamaged
 from tasks.machines.etcd.members import REFUSING_AUTH, AuthStatus
 from tasks.operations.restore.auth import AuthPlace, PreviousAuth
@@ -88,7 +87,8 @@ def read_auth_of_changes(owner: Cluster, catalogs: Sequence[Catalog], newest: Ca
         last = max(segments, key=lambda segment: (segment.lineage, segment_sort_key(segment)), default=None)
         if last and max(last.ended, last.stored_at) >= newest.snapshot_time:
             last_segments.append(last)
-    for segment in sorted(last_segments, key=lambda segment: (segment.ended, segment.began), reverse=True):
-        with suppress(EtcdFlowsError), open_cluster_stores(owner, segment.store) as stores:
-            return read_segment(segment, stores[segment.store], load_decryption_keys(owner.snapshots)).auth
+    last_segments.sort(key=lambda segment: (segment.ended, segment.began), reverse=True)
+    if last_segments:
+        with suppress(EtcdFlowsError), reopen_repository(owner, catalogs) as repository:
+            return repository.read_changes(last_segments).auth
     return None

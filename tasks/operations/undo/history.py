@@ -4,7 +4,6 @@ import math
 import sys
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import accumulate
@@ -15,16 +14,15 @@ from tasks.base.messages import Message, Wording
 from tasks.base.output.units import plural
 from tasks.data.cluster.keyspace import KeyRange
 from tasks.data.kubernetes.keys import parse_kubernetes_metadata
-from tasks.data.snapshots.catalog import SnapshotRepository, extend_entry_to_last_change, open_repository
+from tasks.data.snapshots.catalog import extend_entry_to_last_change
 from tasks.data.snapshots.download.fetch import prefetch_segments
-from tasks.data.snapshots.format.age_keys import DecryptionKeys, load_decryption_keys
+from tasks.data.snapshots.repository import Repository, open_repository
 from tasks.data.snapshots.segments.chains import iter_current_segments
 from tasks.data.snapshots.segments.files import (
     ChangeSegment,
     SegmentContents,
     merge_periods,
     parse_record_revision,
-    read_segment,
 )
 from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
 from tasks.errors import EtcdFlowsError
@@ -139,8 +137,8 @@ def read_key_history(
     if cluster.snapshots.stores:
         try:
             with open_repository(cluster) as repository:
-                age_keys = load_decryption_keys(cluster.snapshots)
-                _add_stored_changes(changes_by_cluster, repository, age_keys, selection, since, warn, is_needed)
+                _ = repository.decryption_keys  # a missing key is one warning, and no damage of the changes
+                _add_stored_changes(changes_by_cluster, repository, selection, since, warn, is_needed)
                 replaced = _find_newest_state(repository, [*changes_by_cluster][1:2])
         except EtcdFlowsError as error:
             warn(Message("stored changes can't be read: ", error.message))
@@ -167,7 +165,7 @@ def _limit_ranges(spans: Sequence[KeyRange]) -> Sequence[KeyRange]:
     return spans if len(spans) <= _MAX_WATCHED_RANGES else [KeyRange(spans[0].start, spans[-1].end)]
 
 
-def _find_newest_state(repository: SnapshotRepository, cluster_ids: Sequence[str]) -> str:
+def _find_newest_state(repository: Repository, cluster_ids: Sequence[str]) -> str:
     """The name of the newest stored state of an etcd cluster; empty if there is none."""
     states = (
         extend_entry_to_last_change(entry, catalog.segments)
@@ -185,8 +183,7 @@ def _to_etcd_range(span: KeyRange) -> tuple[bytes, bytes]:
 
 def _add_stored_changes(
     changes_by_cluster: dict[str, _CollectedChanges],
-    repository: SnapshotRepository,
-    keys: DecryptionKeys | None,
+    repository: Repository,
     selection: KeySelection,
     since: RecoveryTarget,
     warn: Callable[[Wording], None],
@@ -200,13 +197,6 @@ def _add_stored_changes(
     for segment in sorted(segments, key=lambda candidate: candidate.ended, reverse=True):
         copies.setdefault(segment.key, []).append(segment)
 
-    def read(segment: ChangeSegment) -> SegmentContents:
-        *first_copies, last_copy = copies[segment.key]
-        for candidate in first_copies:
-            with suppress(EtcdFlowsError):
-                return read_segment(candidate, repository.stores[candidate.store], keys)
-        return read_segment(last_copy, repository.stores[last_copy.store], keys)
-
     for cluster_id in dict.fromkeys(segment_copies[0].cluster_id for segment_copies in copies.values()):
         history = changes_by_cluster.setdefault(cluster_id, _CollectedChanges())
         ends = dict(
@@ -214,7 +204,7 @@ def _add_stored_changes(
                 [segment_copies[0] for segment_copies in copies.values() if segment_copies[0].cluster_id == cluster_id]
             )
         )
-        for segment, result in prefetch_segments(ends, read):
+        for segment, result in prefetch_segments(ends, lambda segment: repository.read_changes(copies[segment.key])):
             end = ends[segment]
             try:
                 changes = result()

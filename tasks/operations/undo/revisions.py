@@ -10,7 +10,8 @@ from tasks.data.cluster.keyspace import Keyspace
 from tasks.data.cluster.locking import capture_lock
 from tasks.data.copies.latest import find_snapshot
 from tasks.data.snapshots.capture.tasks import take_snapshot
-from tasks.data.snapshots.catalog import Catalog, CatalogEntry, open_repository
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry
+from tasks.data.snapshots.repository import open_repository
 from tasks.data.snapshots.segments.recovery_target import RECOVERY_TARGET_PREFIXES
 from tasks.errors import EtcdFlowsError, InputError, Refused
 from tasks.operations.undo.compare import KeyComparison

@@ -15,14 +15,9 @@ from tasks.base.output.units import format_size
 from tasks.base.run import task
 from tasks.data.cluster.keyspace import Keyspace, keyspace_at, open_snapshot_keyspace
 from tasks.data.copies.latest import select_stored_state
-from tasks.data.snapshots.catalog import (
-    Catalog,
-    CatalogEntry,
-    SnapshotRepository,
-    extend_entry_to_last_change,
-    open_repository,
-)
-from tasks.data.snapshots.download.pending_changes import open_repository_with_pending_changes
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry, extend_entry_to_last_change
+from tasks.data.snapshots.repository import Repository, open_repository
+from tasks.data.snapshots.repository.pending_changes import open_repository_with_pending_changes
 from tasks.data.snapshots.segments.recovery_target import RECOVERY_TARGET_PREFIXES
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.machines.etcd.connect import connect_to_members
@@ -96,11 +91,10 @@ def _open_keyspaces(cluster: Cluster, source: KeySource) -> Iterator[ComparedKey
                 return
     with open_repository_with_pending_changes(cluster, source.store) as repository:
         entry = _find_source_snapshot(repository, source, future_revision_error)
-        store = repository.stores[entry.store]
         scratch_dir = Path(source.scratch) if source.scratch else None
         with connect_to_members(cluster) as members, ExitStack() as stack:
             with report_phase(f"open {entry.id} from {entry.store} ({format_size(entry.manifest.db_bytes)})"):
-                opening = open_snapshot_keyspace(cluster, entry, store, scratch_dir, with_leases=source.with_leases)
+                opening = open_snapshot_keyspace(repository, entry, scratch_dir, with_leases=source.with_leases)
                 snapshot = stack.enter_context(opening)
             emit("detail", f"the snapshot is at revision {snapshot.revision}")
             notes = (*snapshot.notes, *snapshot_expiry_notes(cluster, entry))
@@ -108,7 +102,7 @@ def _open_keyspaces(cluster: Cluster, source: KeySource) -> Iterator[ComparedKey
 
 
 def _find_source_snapshot(
-    repository: SnapshotRepository, source: KeySource, not_found_error: InputError | None
+    repository: Repository, source: KeySource, not_found_error: InputError | None
 ) -> CatalogEntry:
     """Find the source in the stores; ``not_found_error`` replaces the usual error if none has it."""
     if source.is_recovery_target and source.cluster_id:

@@ -20,7 +20,7 @@ from tasks.base.config.load import load_cluster
 from tasks.data.cluster.keyspace import ALL_KEYS_RANGE, Keyspace, current_keyspace, open_snapshot_keyspace
 from tasks.data.copies.latest import find_snapshot
 from tasks.data.kubernetes.keys import parse_kubernetes_metadata
-from tasks.data.snapshots.catalog import open_repository
+from tasks.data.snapshots.repository import open_repository
 from tasks.errors import HostError, InputError, TransientHostError
 from tasks.machines.etcd.connect import connect_to_members
 from tasks.machines.etcd.failover import MemberClients
@@ -87,9 +87,8 @@ def open_snapshot_and_cluster(seeded: SeededCluster, snapshot: str) -> Iterator[
     cluster = load_cluster(seeded.file).cluster
     with open_repository(cluster) as repository:
         entry = find_snapshot(repository.catalogs, snapshot)
-        store = repository.stores[entry.store]
         with (
-            open_snapshot_keyspace(cluster, entry, store, seeded.root) as space,
+            open_snapshot_keyspace(repository, entry, seeded.root) as space,
             connect_to_members(cluster) as members,
         ):
             yield OpenKeyspaces(cluster, space, members)

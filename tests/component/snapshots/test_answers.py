@@ -16,6 +16,7 @@ from tasks.data.snapshots.verify.scrub import compare_snapshot_copy
 from tasks.errors import StoreError, StoreUnavailable
 from tests.support.s3.proxy import FaultProxy, fault_proxy
 from tests.support.s3.server import S3Server, User
+from tests.support.snapshots.repositories import make_repository
 from tests.support.snapshots.store_builder import add_stored_snapshot, only_snapshot, upload
 from tests.support.stores.azurite import ACCOUNT
 
@@ -113,7 +114,7 @@ def test_short_responses_never_make_an_object_damaged(gateway: Gateway) -> None:
     add_stored_snapshot(store)
     entry = only_snapshot(store)
     faults, reads = SPOILED_BODIES, {"method": "GET", "contains": "prod-a/"}
-    assert_is_no_answer(proxy, faults, lambda: compare_snapshot_copy(entry, store).damage, **reads)
+    assert_is_no_answer(proxy, faults, lambda: compare_snapshot_copy(make_repository(store), entry).damage, **reads)
     assert_is_no_answer(proxy, faults, lambda: read_confirmed(store, f"manifests/{entry.id}.json"), **reads)
     assert_is_no_answer(proxy, faults, lambda: only_snapshot(store), method="GET", contains=".json")
 

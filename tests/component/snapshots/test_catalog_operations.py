@@ -42,6 +42,7 @@ from tests.support.etcd.members import Member, require_binaries
 from tests.support.s3.server import S3Server
 from tests.support.snapshots.encryption import CODECS, KEYS, RECIPIENTS, make_encoder
 from tests.support.snapshots.pruning import apply_prune_step
+from tests.support.snapshots.repositories import make_repository
 from tests.support.snapshots.store_builder import KEY, add_stored_snapshot, only_snapshot, read_store_catalog
 
 pytestmark = pytest.mark.component
@@ -86,9 +87,9 @@ def store_real_snapshot(
 
 def verify_and_record(entry: CatalogEntry, store: SnapshotStore, version: str, scratch_dir: Path) -> str:
     verification = verify_snapshot_copy(
-        entry, store, KEYS, inspector=make_inspector(version), scratch_parent=scratch_dir
+        make_repository(store, KEYS), entry, inspector=make_inspector(version), scratch_parent=scratch_dir
     )
-    record_verification(entry, store, verification, KEY, datetime.now(UTC))
+    record_verification(make_repository(store), entry, verification, datetime.now(UTC))
     return verification.damage
 
 

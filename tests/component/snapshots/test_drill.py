@@ -22,7 +22,7 @@ from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_E
 from tasks.operations.backup.drill import Drill, DrillOutcome
 from tests.support.etcd.members import Member, raw_client
 from tests.support.snapshots.backup_runner import list_entries, run_backup
-from tests.support.snapshots.store_builder import KEY
+from tests.support.snapshots.repositories import make_repository
 
 pytestmark = pytest.mark.component
 Make = Callable[..., list[Member]]
@@ -52,7 +52,7 @@ def test_a_drill_needs_only_the_store_and_the_key_and_finds_damage(
         with subscribe_to_progress(
             lambda event: reported_phases.append(str(event.text)) if event.kind == "phase-done" else None
         ):
-            return run_drill(Drill(entry, store, keys, release, scratch_parent))
+            return run_drill(Drill(make_repository(store, keys, release=release), entry, scratch_parent))
 
     keys = DecryptionKeys(identity=Secret(str(identity)))
     outcome = drill_with(keys)
@@ -64,7 +64,7 @@ def test_a_drill_needs_only_the_store_and_the_key_and_finds_damage(
     assert reported_phases == [name for name, _ in outcome.phases]
     assert outcome.seconds > 0
     assert [path.name for path in scratch_parent.iterdir()] == [], "nothing in clear is left"
-    record_verification(entry, store, outcome, KEY, datetime.now(UTC))
+    record_verification(make_repository(store), entry, outcome, datetime.now(UTC))
     (after,) = list_entries(store)
     assert (after.level, after.verified) == ("restored", True)
 
@@ -77,7 +77,7 @@ def test_a_drill_needs_only_the_store_and_the_key_and_finds_damage(
     failed_outcome = drill_with(keys)
     assert "modified" in failed_outcome.damage
     assert failed_outcome.remedy
-    record_verification(entry, store, failed_outcome, KEY, datetime.now(UTC))
+    record_verification(make_repository(store), entry, failed_outcome, datetime.now(UTC))
     (damaged_entry,) = list_entries(store)
     assert (damaged_entry.verified, damaged_entry.invalid_reason != "") == (False, True)
 
@@ -127,7 +127,7 @@ def test_a_drill_passes_despite_authentication_and_a_full_quota(
     member.stop()
     (entry,) = list_entries(store)
     release = ReleaseSpec(DEFAULT_ETCD_VERSION, str(etcd_release_dir), None, tmp_path / "cache")
-    outcome = run_drill(Drill(entry, store, None, release, tmp_path / "scratch"))
+    outcome = run_drill(Drill(make_repository(store, release=release), entry, tmp_path / "scratch"))
     assert outcome.damage == ""
     assert outcome.contents is not None
     assert outcome.contents.keys

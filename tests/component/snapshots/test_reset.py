@@ -127,7 +127,7 @@ def test_the_hourly_check_notices_it_without_the_age_key_although_only_one_key_w
 def test_a_busy_cluster_has_its_data_and_one_lease_and_no_snapshot_is_read(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delattr("tasks.data.copies.hash_readers.download_snapshot")
+    monkeypatch.delattr("tasks.data.snapshots.repository.Repository.download")
     for _ in range(3):
         newest = site.back_up()
         site.write_and_compact("precious", 3)

@@ -17,10 +17,10 @@ from tasks.base.config.current_cluster import use_cluster
 from tasks.base.config.snapshots import RetentionSettings
 from tasks.base.local.state_dir import cluster_state_dir
 from tasks.data.cluster.authority import recover_ca
-from tasks.data.snapshots.catalog import SnapshotRepository, open_repository
 from tasks.data.snapshots.format.age_keys import load_decryption_keys, load_encryption_keys
 from tasks.data.snapshots.format.marks import FailedDrill, write_mark
 from tasks.data.snapshots.format.signing import load_or_create_signing_key
+from tasks.data.snapshots.repository import Repository, open_repository
 from tasks.errors import EtcdFlowsError
 from tasks.health.observe import Observation
 from tasks.machines.pki.authority import load_ca
@@ -101,13 +101,13 @@ class RealStore:
                 _recover_bundle(colleague),
             )
 
-    def _find_resume_point(self, repository: SnapshotRepository) -> ResumePoint | None:
+    def _find_resume_point(self, repository: Repository) -> ResumePoint | None:
         cluster_id = self._inspection.views[NAMES[0]].status.cluster_id
         keys = load_encryption_keys(self.cluster.snapshots)
         return find_resume_point(repository.catalogs, cluster_id, datetime.now(UTC), encryption_keys=keys)
 
 
-def _list_removed_keys(repository: SnapshotRepository) -> frozenset[str]:
+def _list_removed_keys(repository: Repository) -> frozenset[str]:
     (catalog,) = repository.catalogs
     store, changes = repository.stores[catalog.store], repository.cluster.snapshots.continuous
     review = review_retention(store, catalog, KEEP_ONLY_THE_LAST, datetime.now(UTC), changes=changes)

@@ -8,7 +8,7 @@ from pathlib import Path
 from tasks.base.config.load import load_cluster
 from tasks.data.cluster.keyspace import open_snapshot_keyspace
 from tasks.data.copies.latest import find_snapshot
-from tasks.data.snapshots.catalog import open_repository
+from tasks.data.snapshots.repository import open_repository
 from tasks.machines.etcd.connect import connect_to_members
 from tasks.operations.undo.apply import KeyWriteProgress, TransactionLimits, apply_key_plan
 from tasks.operations.undo.plan import key_plans_dir, load_key_plan
@@ -25,9 +25,8 @@ def main(file: str, digest: str, operations: int, keys: int) -> None:
     plan = load_key_plan(key_plans_dir(cluster.pki), digest)
     with open_repository(cluster) as library:
         entry = find_snapshot(library.catalogs, plan.header.snapshot)
-        store = library.stores[entry.store]
         with (
-            open_snapshot_keyspace(cluster, entry, store, Path(file).parent) as snapshot,
+            open_snapshot_keyspace(library, entry, Path(file).parent) as snapshot,
             connect_to_members(cluster) as members,
         ):
             progress = apply_key_plan(

@@ -3,6 +3,7 @@
 import shutil
 import time
 from collections.abc import Iterator
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -14,9 +15,9 @@ from tasks.base.findings import Finding
 from tasks.base.messages import Command, Message
 from tasks.data.copies.change_retention import find_possible_base_snapshot_ids
 from tasks.data.snapshots.bundle.recovery_bundle import recovery_bundle_key
-from tasks.data.snapshots.catalog import CatalogEntry, read_repository
+from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.format.marks import MISSING_KEY_ID, make_verification_mark, write_mark
-from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.data.snapshots.verify.integrity import VerificationResult, verify_snapshot_copy
 from tasks.data.snapshots.verify.rotation import assign_segments, list_overdue_copies, select_due_copies
@@ -24,15 +25,14 @@ from tasks.data.snapshots.verify.scrub import compare_snapshot_copy, record_inta
 from tasks.errors import StoreError, StoreUnavailable
 from tasks.operations.backup.verification import verify_copies
 from tests.support.cli.outputs import invoke
-from tests.support.config import etcd_specs as specs
 from tests.support.snapshots.encrypted_backups import OBJECT_FAULTS, BackupMachine
 from tests.support.snapshots.encryption import IDENTITY, KEYS, OTHER_IDENTITY, RECIPIENT
+from tests.support.snapshots.repositories import make_repository
 from tests.support.snapshots.samples import fake_inspector
 from tests.support.snapshots.segments import add_base_snapshot, add_segments, make_changes
 from tests.support.snapshots.store_builder import (
     KEY,
     NOW,
-    TRUSTED,
     UNTRUSTED_KEY,
     add_stored_snapshot,
     only_snapshot,
@@ -88,17 +88,17 @@ def test_other_copies_are_verified_after_a_read_error_unless_the_store_is_unavai
     """A bad sector affects only one copy; a store that does not respond would take a minute for each."""
     *_, newest = (add_stored_snapshot(machine.local, NOW - age * DAY) for age in (2, 1, 0))
 
-    def check(entry: CatalogEntry, store: SnapshotStore) -> VerificationResult:
+    def check(repository: Repository, entry: CatalogEntry) -> VerificationResult:
         if entry.id == newest.id:
             raise error("Input/output error")
-        return verify_snapshot_copy(entry, store, None, inspector=fake_inspector())
+        return verify_snapshot_copy(repository, entry, inspector=fake_inspector())
 
-    repository = read_repository(specs.make_cluster(), {"local": machine.local}, TRUSTED)
+    repository = replace(make_repository(machine.local), catalogs=(read_store_catalog(machine.local),))
     queue = select_due_copies(repository.catalogs, None, NOW)
-    verification = verify_copies(repository, queue, check, KEY, time.monotonic() + 60)
+    verification = verify_copies(repository, queue, check, time.monotonic() + 60)
     assert verification.store_errors or verification.copies[0].has_failed
     assert sum(copy.passed for copy in verification.copies) == verified
-    assert verify_copies(repository, queue, check, KEY, time.monotonic() - 1).remaining_count == 3
+    assert verify_copies(repository, queue, check, time.monotonic() - 1).remaining_count == 3
 
 
 @pytest.mark.parametrize("identities", [[IDENTITY], []], ids=["with the age key", "without it"])
@@ -285,11 +285,12 @@ def test_a_store_that_deletes_nothing_gets_about_25_records_a_year_and_no_warnin
 
     store, start = LockedStore("local", tmp_path, "prod-a"), datetime.now(UTC) - 400 * DAY
     add_stored_snapshot(store, start, level="opened")
+    repository = make_repository(store)
     for now in (start + days * DAY for days in range(1, 366)):
         catalog = read_store_catalog(store)
         assert list_overdue_copies(catalog, now) == []
         for entry in select_due_copies([catalog], KEYS, now).chosen:
-            record_intact_snapshot(entry, store, compare_snapshot_copy(entry, store), {}, KEY, now, has_key=True)
+            record_intact_snapshot(repository, entry, compare_snapshot_copy(repository, entry), {}, now, has_key=True)
     assert 20 < len(only_snapshot(store).marks) < 30
 
 
@@ -297,8 +298,8 @@ def test_a_machine_does_not_remove_the_records_of_another_one(tmp_path: Path) ->
     store = DirectoryStore("local", tmp_path, "prod-a")
     add_stored_snapshot(store)
     for key in (KEY, UNTRUSTED_KEY):
-        entry = only_snapshot(store)
-        record_intact_snapshot(entry, store, compare_snapshot_copy(entry, store), {}, key, NOW, has_key=True)
+        repository, entry = make_repository(store, signing_key=key), only_snapshot(store)
+        record_intact_snapshot(repository, entry, compare_snapshot_copy(repository, entry), {}, NOW, has_key=True)
     assert only_snapshot(store).verified_at == NOW.timestamp()
 
 

@@ -9,7 +9,8 @@ import pytest
 
 from deployments.cli.commands.history_values import print_changes
 from tasks.base.messages import Wording
-from tasks.data.snapshots.catalog import SnapshotRepository, extend_entry_to_last_change
+from tasks.data.snapshots.catalog import extend_entry_to_last_change
+from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.segments.files import encode_segment
 from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
 from tasks.data.snapshots.stores.directory import DirectoryStore
@@ -30,6 +31,7 @@ from tasks.operations.undo.undo import find_changes_to_undo, parse_undo_range
 from tasks.operations.undo.value_text import ValueFormatter
 from tests.support.config import etcd_specs
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text
+from tests.support.config.etcd_specs import make_cluster
 from tests.support.keys.key_spaces import make_key_value, protobuf_object
 from tests.support.snapshots.segments import LINEAGE, MINUTE, add_segments, make_changes, put_record
 from tests.support.snapshots.store_builder import KEY, NOW, add_stored_snapshot, only_snapshot, read_store_catalog
@@ -106,12 +108,12 @@ def test_changes_that_one_store_lacks_are_read_from_another(tmp_path: Path) -> N
     stores["local"].put(encode_segment(first, None, KEY)[0], b"rotten")
     stores["offsite"].put(encode_segment(damaged, None, KEY)[0], b"rotten")
     catalogs = tuple(map(read_store_catalog, stores.values()))
-    repository = SnapshotRepository(Mock(), stores, catalogs, {"third": StoreError("it does not respond")})
+    repository = Repository(make_cluster(), stores, catalogs, {"third": StoreError("it does not respond")})
     changes_by_cluster, warnings = {restored: _CollectedChanges()}, list[Wording]()
     changes_by_cluster[restored].records[1001, b"k"] = make_key_value(b"k", changed=1001)
     old = changes_by_cluster.setdefault(LINEAGE, _CollectedChanges())
     old.records[105, b"k"] = make_key_value(b"k", changed=105)  # the cluster still had it
-    _add_stored_changes(changes_by_cluster, repository, None, build_key_selection(["k"]), DAY, warnings.append)
+    _add_stored_changes(changes_by_cluster, repository, build_key_selection(["k"]), DAY, warnings.append)
     versions = {
         version.revision: version.at
         for collected in changes_by_cluster.values()
@@ -132,8 +134,8 @@ def test_changes_compacted_before_they_were_stored_are_reported_as_a_gap(tmp_pat
     store, warnings = DirectoryStore("local", tmp_path, "prod-a"), list[Wording]()
     add_segments(store, make_changes(100, 110, NOW), make_changes(200, 210, NOW + 30 * MINUTE))
     now = _CollectedChanges({(150, b"k"): make_key_value(b"k", changed=150)}, ranges=[(119, sys.maxsize)])
-    repository = SnapshotRepository(Mock(), {"local": store}, (read_store_catalog(store),), {})
-    _add_stored_changes({LINEAGE: now}, repository, None, build_key_selection(["k"]), DAY, warnings.append)
+    repository = Repository(make_cluster(), {"local": store}, (read_store_catalog(store),), {})
+    _add_stored_changes({LINEAGE: now}, repository, build_key_selection(["k"]), DAY, warnings.append)
     assert [version.revision for version in _iter_versions(now) if version.at is None] == [150]
     (text,) = warnings
     assert "between revisions 110 and 120 are not in any store; continuous-backup may still be uploading them" in text

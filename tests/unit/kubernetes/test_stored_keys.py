@@ -17,7 +17,7 @@ from tasks.data.kubernetes.encryption import StoredValue
 from tasks.data.kubernetes.stored_keys import describe_samples, expects_stored_keys, find_stored_keys
 from tasks.data.snapshots.bundle.recovery_bundle import recovery_bundle_key
 from tasks.data.snapshots.capture import control_plane
-from tasks.data.snapshots.catalog import SnapshotRepository, read_repository
+from tasks.data.snapshots.repository import Repository, read_repository
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import SnapshotError
 from tests.support.config.etcd_specs import make_host
@@ -32,11 +32,11 @@ SECRETS = (b"a" * 32, None, b"b" * 32, b"c" * 32)
 
 
 @pytest.fixture
-def repository(tmp_path: Path) -> SnapshotRepository:
+def repository(tmp_path: Path) -> Repository:
     return make_repository(tmp_path)
 
 
-def make_repository(tmp_path: Path, **kubeadm_settings: Any) -> SnapshotRepository:
+def make_repository(tmp_path: Path, **kubeadm_settings: Any) -> Repository:
     (tmp_path / "backups").mkdir()
     (tmp_path / "age.key").touch(0o600)
     (tmp_path / "age.key").write_text(KEYS.identity.reveal())
@@ -62,7 +62,7 @@ def encrypt_secret(secret: bytes) -> StoredValue:
 
 @pytest.mark.parametrize(("hours", "backup"), [(0, 0), (1, 0), (1.5, 2), (2, 2), (-1, 0), (9, 3)])
 def test_the_keys_from_before_or_else_after_the_data_are_used(
-    repository: SnapshotRepository, hours: float, backup: int
+    repository: Repository, hours: float, backup: int
 ) -> None:
     samples = [encrypt_secret(SECRETS[backup] or b"")]
     keys = find_stored_keys(repository, NOW.timestamp() + 3600 * hours, samples)
@@ -101,7 +101,7 @@ def test_a_configuration_from_which_no_node_can_be_set_up_fails_backup_and_drill
     ],
 )
 def test_encrypted_backups_of_a_control_plane_have_its_keys_by_default(
-    repository: SnapshotRepository,
+    repository: Repository,
     monkeypatch: pytest.MonkeyPatch,
     settings: dict[str, Any],
     api_server_version: str,
@@ -119,7 +119,7 @@ def test_encrypted_backups_of_a_control_plane_have_its_keys_by_default(
     assert not expects_stored_keys(replace(repository, cluster=cluster, catalogs=())), "no backup has them yet"
 
 
-def test_a_damaged_bundle_is_passed_over_if_another_one_decrypts_the_data(repository: SnapshotRepository) -> None:
+def test_a_damaged_bundle_is_passed_over_if_another_one_decrypts_the_data(repository: Repository) -> None:
     newest, earlier, *_ = repository.catalogs[0].entries
     repository.stores["local"].put(recovery_bundle_key(newest.id), b"")
     keys = find_stored_keys(repository, newest.as_of, [encrypt_secret(b"b" * 32)])
@@ -127,7 +127,7 @@ def test_a_damaged_bundle_is_passed_over_if_another_one_decrypts_the_data(reposi
     assert keys.snapshot_id == earlier.id
 
 
-def test_a_key_with_the_same_name_is_not_enough(repository: SnapshotRepository) -> None:
+def test_a_key_with_the_same_name_is_not_enough(repository: Repository) -> None:
     with pytest.raises(SnapshotError, match=r"can't decrypt secrets \(aesgcm one\)"):
         find_stored_keys(repository, NOW.timestamp(), [encrypt_secret(b"z" * 32)])
 

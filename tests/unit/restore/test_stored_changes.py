@@ -15,10 +15,10 @@ import pytest
 from tasks.base.config.cluster import Cluster
 from tasks.data.snapshots.capture.segment_backlog import prepare_segment_backlog_dir
 from tasks.data.snapshots.download.fetch import prefetch_segments
-from tasks.data.snapshots.download.pending_changes import upload_pending_changes
 from tasks.data.snapshots.format.age_keys import EncryptionKeys
 from tasks.data.snapshots.format.manifest import new_snapshot_id
 from tasks.data.snapshots.format.signing import format_public_key
+from tasks.data.snapshots.repository.pending_changes import upload_pending_changes
 from tasks.data.snapshots.segments.files import SEGMENT_KEY_PREFIX, encode_segment
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import ChangesUnreadable, InputError, Refused, StoreError, StoreUnavailable

@@ -15,14 +15,15 @@ from click.testing import Result
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from tasks.base.config.load import load_cluster
-from tasks.data.snapshots.catalog import open_repository
 from tasks.data.snapshots.display.choices import build_snapshot_list
 from tasks.data.snapshots.format.manifest import manifest_key
+from tasks.data.snapshots.repository import open_repository
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.data.snapshots.verify.integrity import record_verification, verify_snapshot_copy
 from tests.support.cli.outputs import assert_matches_schema, invoke
 from tests.support.members.verdicts import list_broken_store_promises
 from tests.support.restore.sources import add_openable_snapshot
+from tests.support.snapshots.repositories import make_repository
 from tests.support.snapshots.segments import add_segments, make_changes
 from tests.support.snapshots.store_builder import KEY, TRUSTED, add_stored_snapshot, fake_database, read_store_catalog
 
@@ -311,9 +312,9 @@ def test_copy_repairs_a_damaged_snapshot(cli: SnapshotsCli) -> None:
     add_stored_snapshot(cli.offsite, TODAY)
     flip_byte(cli.local, manifest.object)
     (damaged,) = read_store_catalog(cli.local).entries
-    verification = verify_snapshot_copy(damaged, cli.local, None, inspector=Mock())
+    verification = verify_snapshot_copy(make_repository(cli.local), damaged, inspector=Mock())
     assert "the data in local is modified, by a failing disk or on purpose" in verification.damage
-    record_verification(damaged, cli.local, verification, KEY, datetime.now(UTC))
+    record_verification(make_repository(cli.local), damaged, verification, datetime.now(UTC))
     assert cli.json("copy", "--from", "local", "--to", "offsite")["copied"] == []
     repaired = cli.json("copy", "--from", "offsite", "--to", "local")
     assert [(copy["snapshot"], copy["new"]) for copy in repaired["copied"]] == [(manifest.id, True)]

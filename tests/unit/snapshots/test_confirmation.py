@@ -17,6 +17,7 @@ from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.data.snapshots.verify.scrub import compare_snapshot_copy
 from tasks.errors import StoreError, StoreMissing, StoreUnavailable
 from tests.support.snapshots.encryption import CODECS, KEYS, make_encoder
+from tests.support.snapshots.repositories import make_repository
 from tests.support.snapshots.segments import add_segments, make_changes
 from tests.support.snapshots.store_builder import (
     KEY,
@@ -96,7 +97,7 @@ def list_contents(store: SpoilingStore, _entry: CatalogEntry, _directory: Path) 
 
 
 def scrub(store: SpoilingStore, entry: CatalogEntry, _directory: Path) -> object:
-    return compare_snapshot_copy(entry, store).damage, read_intact_bundle(entry, store)
+    return compare_snapshot_copy(make_repository(store), entry).damage, read_intact_bundle(entry, store)
 
 
 @pytest.mark.parametrize("use", [fetch, copy, list_contents, scrub])
@@ -121,7 +122,7 @@ def test_spoiled_reads_change_no_result(
 def test_reads_that_stay_short_or_differ_are_an_outage(store: SpoilingStore, faults: tuple[Fault, ...]) -> None:
     entry = only_snapshot(store)
     store.spoil(*faults)
-    for read in (lambda: compare_snapshot_copy(entry, store), lambda: read_store_catalog(store)):
+    for read in (lambda: compare_snapshot_copy(make_repository(store), entry), lambda: read_store_catalog(store)):
         with pytest.raises(StoreUnavailable, match="were incomplete, or differed"):
             read()
 
@@ -129,7 +130,7 @@ def test_reads_that_stay_short_or_differ_are_an_outage(store: SpoilingStore, fau
 def test_the_same_bad_news_twice_is_believed(store: SpoilingStore) -> None:
     entry = only_snapshot(store)
     store.spoil(flipped(1), flipped(1))
-    assert "modified" in compare_snapshot_copy(entry, store).damage
+    assert "modified" in compare_snapshot_copy(make_repository(store), entry).damage
     store.spoil(missing, missing)
     with pytest.raises(StoreMissing):
         read_confirmed(store, entry.manifest.object)

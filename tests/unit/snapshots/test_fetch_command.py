@@ -10,6 +10,7 @@ from tasks.machines.etcd.members import UNUSED_AUTH, AuthStatus
 from tests.support.cli.outputs import invoke
 from tests.support.git import list_files_that_git_adds, run_git
 from tests.support.restore.sources import add_openable_snapshot
+from tests.support.snapshots.disk_faults import flip_byte
 from tests.support.snapshots.segments import add_segments, make_changes
 from tests.support.snapshots.store_builder import TRUSTED, add_stored_snapshot
 
@@ -81,3 +82,19 @@ def test_git_does_not_add_a_snapshot_that_is_fetched_to_the_current_directory(
     fetch(snapshot_id)
     assert (tmp_path / f"{snapshot_id}.db").exists()
     assert f"{snapshot_id}.db" not in list_files_that_git_adds(tmp_path)
+
+
+def test_a_damaged_copy_is_marked_and_the_next_store_is_used(tmp_path: Path, store: DirectoryStore) -> None:
+    (tmp_path / "offsite").mkdir()
+    offsite, file = DirectoryStore("offsite", tmp_path / "offsite", "prod-a"), tmp_path / "prod-a.yaml"
+    file.write_text(file.read_text().replace("./local}", "./local}, {name: offsite, directory: ./offsite}"))
+    snapshot_id = add_openable_snapshot(tmp_path, datetime.now(UTC) - HOUR, 10, store, offsite)
+    flip_byte(next((tmp_path / "local").rglob("snapshot.db")))
+
+    first = fetch("latest", "first.db")
+    assert f"skipped: {snapshot_id} in local" in first
+    assert f"{snapshot_id} from offsite: first.db" in first
+    assert (tmp_path / "first.db").read_bytes() == (tmp_path / "10.db").read_bytes()
+    shown = invoke(["snapshots", "list", "prod-a.yaml", "--store", "local"])
+    assert "damaged" in shown.output.lower()
+    assert "skipped" not in fetch("latest", "second.db"), "the marked copy is not read again"

@@ -16,8 +16,8 @@ from tasks.data.copies.latest import find_snapshot
 from tasks.data.snapshots.capture import fanout, pipeline
 from tasks.data.snapshots.capture.member import SnapshotCapture
 from tasks.data.snapshots.capture.upload import BackupRequest, UploadTarget, store_snapshot
-from tasks.data.snapshots.catalog import read_repository
 from tasks.data.snapshots.format.manifest import new_snapshot_id
+from tasks.data.snapshots.repository import read_repository
 from tasks.data.snapshots.stores import directory
 from tasks.data.snapshots.stores.directory import DirectoryBackend, DirectoryStore, DirectoryUpload
 from tasks.errors import StoreError, StoreUnavailable

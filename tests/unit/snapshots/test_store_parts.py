@@ -149,7 +149,7 @@ def test_a_kms_encrypted_object_is_read_back_except_on_amazon(
     assert ("GetObject" in [call.args[0] for call in s3_api.call_args_list]) == (verification == "read back")
 
 
-@pytest.mark.parametrize("module", ["tasks.data.snapshots.catalog.repository", "deployments.cli.main"])
+@pytest.mark.parametrize("module", ["tasks.data.snapshots.repository", "deployments.cli.main"])
 def test_boto3_is_not_imported_before_it_is_needed(module: str) -> None:
     code = f"import sys, {module}; assert not {{'boto3', 'botocore'}} & set(sys.modules)"
     process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)

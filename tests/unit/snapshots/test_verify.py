@@ -13,12 +13,12 @@ from flows.restore_drill import drill_selected_state, run_drill
 from tasks.base.config.release import ReleaseSpec
 from tasks.base.config.secrets import Secret, SecretRef
 from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
-from tasks.data.snapshots.catalog import read_repository
 from tasks.data.snapshots.download.store_copy import copy_snapshot, find_snapshots_to_copy
 from tasks.data.snapshots.format.age_keys import DecryptionKeys
 from tasks.data.snapshots.format.manifest import Manifest, manifest_key
 from tasks.data.snapshots.format.marks import VerifiedContents
 from tasks.data.snapshots.format.signing import SIGNING_KEY_FILE
+from tasks.data.snapshots.repository import read_repository
 from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.data.snapshots.verify.integrity import VerificationResult, record_verification, verify_snapshot_copy
@@ -40,6 +40,7 @@ from tasks.operations.monitoring.flow_metrics import last_drill_metrics
 from tests.lab.releases import VERSIONS
 from tests.support.snapshots.disk_faults import unreadable_objects
 from tests.support.snapshots.encryption import CODECS, KEYS, make_encoder
+from tests.support.snapshots.repositories import make_repository
 from tests.support.snapshots.samples import DATABASE_CONTENTS, fake_inspector, sample_cluster
 from tests.support.snapshots.segments import LINEAGE, add_segments, make_changes
 from tests.support.snapshots.store_builder import (
@@ -77,8 +78,8 @@ def flip_byte(store: DirectoryStore) -> None:
 
 def verify_and_record(store: DirectoryStore, **options: Any) -> VerificationResult:
     """Verify the only snapshot, record the result in its store, and return that result."""
-    verification = verify_snapshot_copy(only_snapshot(store), store, None, **options)
-    record_verification(only_snapshot(store), store, verification, KEY, NOW + HOUR)
+    verification = verify_snapshot_copy(make_repository(store), only_snapshot(store), **options)
+    record_verification(make_repository(store), only_snapshot(store), verification, NOW + HOUR)
     return verification
 
 
@@ -104,10 +105,9 @@ def test_modified_bytes_mark_a_copy_as_damaged_until_it_passes_again(store: Dire
     assert "by a failing disk or on purpose" in only_snapshot(store).invalid_reason
     flip_byte(store)
     record_verification(
+        make_repository(store),
         only_snapshot(store),
-        store,
-        verify_snapshot_copy(only_snapshot(store), store, None, inspector=fake_inspector()),
-        KEY,
+        verify_snapshot_copy(make_repository(store), only_snapshot(store), inspector=fake_inspector()),
         NOW + 2 * HOUR,
     )
     assert only_snapshot(store).invalid_reason == ""
@@ -162,14 +162,16 @@ def test_a_wrong_key_an_unavailable_store_or_a_missing_directory_is_not_damage(
     wrong_keys = DecryptionKeys(identity=Secret(str(pyrage.x25519.Identity.generate())))
     entry = only_snapshot(store)
     with pytest.raises(DecryptionError):
-        verify_snapshot_copy(entry, store, wrong_keys, inspector=fake_inspector())
+        verify_snapshot_copy(make_repository(store, wrong_keys), entry, inspector=fake_inspector())
     with pytest.raises(EtcdFlowsError, match="no answer"):
         verify_snapshot_copy(
-            entry, UnavailableStore("local", tmp_path / "local", "prod-a"), KEYS, inspector=fake_inspector()
+            make_repository(UnavailableStore("local", tmp_path / "local", "prod-a"), KEYS),
+            entry,
+            inspector=fake_inspector(),
         )
     with unreadable_objects(entry.manifest.object), pytest.raises(StoreError, match="Input/output error"):
-        verify_snapshot_copy(entry, store, KEYS, inspector=fake_inspector())
-    assert verify_snapshot_copy(entry, store, KEYS, inspector=fake_inspector()).damage == ""
+        verify_snapshot_copy(make_repository(store, KEYS), entry, inspector=fake_inspector())
+    assert verify_snapshot_copy(make_repository(store, KEYS), entry, inspector=fake_inspector()).damage == ""
     assert only_snapshot(store).marks == ()
 
 
@@ -206,10 +208,9 @@ def test_copying_again_repairs_a_damaged_copy(store: DirectoryStore, offsite: Di
     copy_only_snapshot(store, offsite, at=NOW)
     flip_byte(offsite)
     record_verification(
+        make_repository(offsite),
         only_snapshot(offsite),
-        offsite,
-        verify_snapshot_copy(only_snapshot(offsite), offsite, None, inspector=fake_inspector()),
-        KEY,
+        verify_snapshot_copy(make_repository(offsite), only_snapshot(offsite), inspector=fake_inspector()),
         NOW + HOUR,
     )
     assert only_snapshot(offsite).invalid_reason
@@ -240,7 +241,7 @@ def test_copying_again_repairs_a_copy_that_a_drill_found_damaged(
     key_file.touch(mode=0o600)
     key_file.write_bytes(private_key_to_pem(KEY.private, None))
     entry = replace(only_snapshot(offsite), recovery_target=RecoveryTarget(1005))
-    outcome = run_drill(Drill(entry, offsite, None, release))
+    outcome = run_drill(Drill(make_repository(offsite, release=release), entry))
     assert record_drill(read_repository(cluster, {"offsite": offsite}, TRUSTED), entry, outcome)
     assert "modified" in only_snapshot(offsite).invalid_reason
     assert not copy_only_snapshot(store, offsite, at=datetime.now(UTC)).there_before

@@ -40,10 +40,11 @@ from tasks.base.local import state_dir
 from tasks.base.messages import Command, Message
 from tasks.base.output.progress import emit
 from tasks.base.output.units import plural
-from tasks.data.snapshots.catalog import CatalogEntry, SnapshotRepository
+from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
 from tasks.data.snapshots.format.codec import SnapshotCodec, compress_and_encrypt, decrypt_and_decompress
 from tasks.data.snapshots.format.versions import check_object_format
+from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.confirmation import read_confirmed
 from tasks.errors import (
@@ -324,7 +325,7 @@ def describe_bundle_damage(entry: CatalogEntry, store: SnapshotStore) -> str:
 
 
 def open_intact_bundle(
-    repository: SnapshotRepository, keys: DecryptionKeys | None, entries: Sequence[CatalogEntry]
+    repository: Repository, keys: DecryptionKeys | None, entries: Sequence[CatalogEntry]
 ) -> tuple[CatalogEntry, RecoveryBundle]:
     """Open the first of these snapshots' bundles that can be opened, and warn of those before it.
 

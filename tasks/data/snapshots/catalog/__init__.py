@@ -1,7 +1,7 @@
 """What the stores have: their snapshots and changes, the status of each backup, and which state a selector names.
 
-Other code imports only the names below; ``make lint`` checks that. Start with :func:`open_repository`, which has a
-:class:`Catalog` for each store, and a :class:`CatalogEntry` for each snapshot in it.
+Other code imports only the names below; ``make lint`` checks that. A ``Repository`` (:mod:`~.snapshots.repository`)
+has a :class:`Catalog` for each store, and a :class:`CatalogEntry` for each snapshot in it.
 """
 
 from tasks.data.snapshots.catalog.deleted import (
@@ -21,8 +21,6 @@ from tasks.data.snapshots.catalog.missing_keys import list_copies_without_key_ev
 from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry, CatalogState, IgnoredManifest
 from tasks.data.snapshots.catalog.newer_data import UnusableNewerData, newer_data_errors
 from tasks.data.snapshots.catalog.recovery_target import extend_entry_to_last_change
-from tasks.data.snapshots.catalog.repository import SnapshotRepository, open_repository, read_repository
-from tasks.data.snapshots.catalog.run_signers import trust_signers_for_run
 from tasks.data.snapshots.catalog.status import DAMAGE_KINDS, StoredMark
 
 __all__ = [
@@ -31,7 +29,6 @@ __all__ = [
     "CatalogEntry",
     "CatalogState",
     "IgnoredManifest",
-    "SnapshotRepository",
     "StoredMark",
     "UnusableNewerData",
     "check_nothing_newer_deleted",
@@ -46,9 +43,6 @@ __all__ = [
     "newer_data_errors",
     "no_snapshot_error",
     "note_missing_keys",
-    "open_repository",
     "read_catalog",
     "read_original_catalog",
-    "read_repository",
-    "trust_signers_for_run",
 ]

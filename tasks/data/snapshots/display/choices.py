@@ -8,7 +8,6 @@ from tasks.base.output.artifacts import format_artifact
 from tasks.base.output.blocks import Block, Notes, Table, Text
 from tasks.base.output.snapshot_list import SnapshotList
 from tasks.base.output.units import format_size, format_time, plural
-from tasks.data.snapshots.catalog import SnapshotRepository
 from tasks.data.snapshots.display.snapshots import (
     SnapshotCopies,
     count_snapshot_keys,
@@ -18,13 +17,14 @@ from tasks.data.snapshots.display.snapshots import (
     join_by_store,
     summarize_catalog,
 )
+from tasks.data.snapshots.repository import Repository
 
 #: Maximum number of snapshots on the page.
 _MAX_PAGE_ROWS = 200
 _SAFETY_NOTE = "A safety snapshot has data that was about to be replaced or discarded: it may contain the mistake."
 
 
-def build_snapshot_list(repository: SnapshotRepository, observed: datetime) -> SnapshotList:
+def build_snapshot_list(repository: Repository, observed: datetime) -> SnapshotList:
     """Describe the snapshots in the stores that could be read. Pure.
 
     Args:
@@ -49,9 +49,7 @@ def _format_label(copies: SnapshotCopies) -> str:
     return " · ".join(part for part in parts if part)
 
 
-def _render_page(
-    repository: SnapshotRepository, snapshots: Sequence[SnapshotCopies], observed: datetime
-) -> Iterator[Block]:
+def _render_page(repository: Repository, snapshots: Sequence[SnapshotCopies], observed: datetime) -> Iterator[Block]:
     """Two tables, since no more columns fit next to Prefect's own column."""
     yield Text(f"{plural(len(snapshots), 'snapshot')} as of {format_time(observed)}.")
     yield Notes(

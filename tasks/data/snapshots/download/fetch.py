@@ -64,6 +64,7 @@ _OTHER_PATH_REMEDY = "give another path, or move it away"
 class FetchedSnapshot:
     """A verified database file."""
 
+    entry: CatalogEntry  # the copy that it is from
     path: Path
     bytes: int
     sha256: str
@@ -107,7 +108,9 @@ def download_snapshot(
         if not (destination.is_file() and destination.stat().st_size % SECTOR_BYTES == CHECKSUM_TRAILER_BYTES):
             check_name_unused(destination, _OTHER_PATH_REMEDY)
     elif _is_already_fetched(destination, manifest.db_bytes, manifest.db_sha256, manifest.id):
-        return FetchedSnapshot(destination, manifest.db_bytes, manifest.db_sha256, manifest.has_trailer, manifest.id)
+        return FetchedSnapshot(
+            entry, destination, manifest.db_bytes, manifest.db_sha256, manifest.has_trailer, manifest.id
+        )
     partial = _partial_path(destination)
     # An interrupted fetch has left it; it is overwritten.
     leftover_bytes = partial.stat().st_size if partial.is_file() else 0
@@ -127,7 +130,7 @@ def download_snapshot(
             return _decode_and_write(manifest, store, keys, write, stream, hashed=not entry.recovery_target)
 
         digest = VerifyingSnapshotReader(manifest, store, meter).read(write_database)
-        fetched = FetchedSnapshot(destination, digest.bytes, digest.sha256, digest.has_trailer, manifest.id)
+        fetched = FetchedSnapshot(entry, destination, digest.bytes, digest.sha256, digest.has_trailer, manifest.id)
         with _translate_disk_errors(destination):
             file.flush()
             if entry.recovery_target:
@@ -168,7 +171,7 @@ def _rebuild_at_target(
     if target.is_latest and digest.sha256 == entry.manifest.db_sha256:
         return fetched
     name = f"{entry.id}@{rebuilt.revision}"
-    return FetchedSnapshot(fetched.path, digest.bytes, digest.sha256, True, name, rebuilt)
+    return FetchedSnapshot(entry, fetched.path, digest.bytes, digest.sha256, True, name, rebuilt)
 
 
 def _read_segments(

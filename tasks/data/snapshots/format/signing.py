@@ -10,7 +10,7 @@ can be renamed, or exchanged for another one. It is verified before anything in 
 Only objects that a trusted key signed are used. Public-key encryption does not show who encrypted: anyone who can write
 to a store could add a snapshot. So no key is trusted because a store has it: each machine signs with its own key, and
 trusts that one and those that the cluster file lists (design.md#any-machine). For the data of one run, the operator can
-name others (:mod:`tasks.data.snapshots.catalog.run_signers`).
+name others (:mod:`tasks.data.snapshots.repository.run_signers`).
 """
 
 import base64

@@ -16,12 +16,11 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.config.release import ReleaseSpec
 from tasks.base.messages import Message, Wording
 from tasks.base.run import task
-from tasks.data.snapshots.catalog import CatalogEntry, SnapshotRepository, read_repository
-from tasks.data.snapshots.download.fetch import download_snapshot
+from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.format.age_keys import DecryptionKeys
 from tasks.data.snapshots.format.manifest import IMPORTED_KINDS, Manifest
-from tasks.data.snapshots.format.marks import VerificationLevel, VerifiedContents, make_verification_mark, write_mark
-from tasks.data.snapshots.format.signing import SigningKey, load_trusted_public_keys
+from tasks.data.snapshots.format.marks import VerificationLevel, VerifiedContents, make_verification_mark
+from tasks.data.snapshots.repository import Repository, read_repository
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.verify.temporary_member import (
     MEMBER_DISK_OVERHEAD_BYTES,
@@ -34,13 +33,13 @@ from tasks.machines.releases.etcd_tools import ensure_local_etcd_binaries, relea
 
 
 @task("read-stores")
-def read_stores(cluster: Cluster, stores: Mapping[str, SnapshotStore]) -> SnapshotRepository:
+def read_stores(cluster: Cluster, stores: Mapping[str, SnapshotStore]) -> Repository:
     """Read the catalogs of the stores in parallel, as one task. Each record is read there, since that verifies it.
 
     Raises:
         StoreError, MultipleErrors: No store can be read.
     """
-    repository = read_repository(cluster, stores, load_trusted_public_keys(cluster), use_cache=False)
+    repository = read_repository(cluster, stores, use_cache=False)
     repository.check_any_store_readable()
     return repository
 
@@ -71,12 +70,7 @@ class VerificationResult:
 
 
 def verify_snapshot_copy(
-    entry: CatalogEntry,
-    store: SnapshotStore,
-    keys: DecryptionKeys | None,
-    *,
-    inspector: SnapshotInspector,
-    scratch_parent: Path | None = None,
+    repository: Repository, entry: CatalogEntry, *, inspector: SnapshotInspector, scratch_parent: Path | None = None
 ) -> VerificationResult:
     """Download one copy of a snapshot, and open it. A damaged copy is a result, not an error.
 
@@ -97,7 +91,7 @@ def verify_snapshot_copy(
         with local_scratch_directory(
             scratch_parent, needed=2 * entry.manifest.db_bytes + MEMBER_DISK_OVERHEAD_BYTES
         ) as scratch_dir:
-            fetched = download_snapshot(entry, store, keys, scratch_dir / "snapshot.db")
+            fetched = repository.download(entry, scratch_dir / "snapshot.db")
             inspection = inspector(fetched.path, scratch_dir, entry.manifest)
         contents, damage = inspection.contents, describe_manifest_mismatch(entry.manifest, inspection)
     except StoreCorrupt as error:
@@ -109,15 +103,13 @@ def verify_snapshot_copy(
     return VerificationResult(entry.id, entry.store, level, damage, remedy, contents, time.monotonic() - started)
 
 
-def record_verification(
-    entry: CatalogEntry, store: SnapshotStore, result: VerificationResult, key: SigningKey, now: datetime
-) -> None:
+def record_verification(repository: Repository, entry: CatalogEntry, result: VerificationResult, now: datetime) -> None:
     """Store a verification result as a signed mark next to the snapshot."""
     contents = None if entry.recovery_target else result.contents  # at another moment they are not the snapshot's
     mark = make_verification_mark(
         entry.manifest, result.level, now, failure=result.damage, contents=contents, seconds=result.seconds
     )
-    write_mark(store, mark, key)
+    repository.mark(entry.store, mark)
 
 
 def make_snapshot_inspector(release: ReleaseSpec) -> SnapshotInspector:

@@ -12,8 +12,9 @@ from tasks.base.output.units import describe_revisions, format_time, plural
 from tasks.data.snapshots.bundle.recovery_bundle import describe_bundle_damage
 from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.download.fetch import VerifyingSnapshotReader
-from tasks.data.snapshots.format.marks import Damage, DamagedBundle, DamagedChanges, make_verification_mark, write_mark
-from tasks.data.snapshots.format.signing import SigningKey, format_public_key
+from tasks.data.snapshots.format.marks import Damage, DamagedBundle, DamagedChanges, make_verification_mark
+from tasks.data.snapshots.format.signing import format_public_key
+from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.segments.files import ChangeSegment, read_signed_segment_bytes
 from tasks.data.snapshots.stores.base import PARALLEL_STORE_READS, SnapshotStore
 from tasks.data.snapshots.verify.integrity import VerificationResult
@@ -27,13 +28,13 @@ _MAX_LISTED_GAPS = 3
 DamagedParts = Mapping[type[Damage], str]
 
 
-def compare_snapshot_copy(entry: CatalogEntry, store: SnapshotStore) -> VerificationResult:
+def compare_snapshot_copy(repository: Repository, entry: CatalogEntry) -> VerificationResult:
     """Compare the stored bytes of a snapshot with its manifest. A damaged copy is a result, not an error.
 
     Raises:
         StoreError: The store failed.
     """
-    started = time.monotonic()
+    started, store = time.monotonic(), repository.stores[entry.store]
     try:
         with ProgressMeter(f"reading from {store.name}") as meter:
             VerifyingSnapshotReader(entry.manifest, store, meter).verify_against_manifest()
@@ -88,11 +89,10 @@ def _describe_segment_damage(segment: ChangeSegment, store: SnapshotStore) -> st
 
 
 def record_intact_snapshot(
+    repository: Repository,
     entry: CatalogEntry,
-    store: SnapshotStore,
     result: VerificationResult,
     damaged_parts: DamagedParts,
-    key: SigningKey,
     now: datetime,
     *,
     has_key: bool,
@@ -111,14 +111,14 @@ def record_intact_snapshot(
         if known_ids := {known.id for known in entry.list_problems(damage.kind) if known.reason == damage.reason}:
             lasting_ids |= known_ids
         else:
-            write_mark(store, damage, key)
+            repository.mark(entry.store, damage)
     # This includes marks that were ended before: the verification that has ended them is removed below.
     ended_ids = tuple(damage.id for damage in entry.list_marks(Damage) if damage.id not in lasting_ids)
-    reader = format_public_key(key)
+    reader = format_public_key(repository.signing_key)
     passed = make_verification_mark(entry.manifest, result.level, now, contents=result.contents, seconds=result.seconds)
-    write_mark(store, replace(passed, ends=ended_ids, reader=reader, has_key=has_key), key)
+    repository.mark(entry.store, replace(passed, ends=ended_ids, reader=reader, has_key=has_key))
     for earlier in entry.passed_verifications:
         # The verifications of other machines stay: they may not trust this one.
         if (earlier.reader, earlier.level) == (reader, result.level):
             with suppress(StoreError):  # it is locked; the next verification tries again
-                store.delete(earlier.key)
+                repository.stores[entry.store].delete(earlier.key)

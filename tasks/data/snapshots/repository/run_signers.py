@@ -11,8 +11,7 @@ from dataclasses import replace
 
 from tasks.base.messages import Command, Message, Options
 from tasks.base.run import warn_once
-from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.data.snapshots.catalog.repository import SnapshotRepository, read_repository
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry
 from tasks.data.snapshots.format.signing import (
     build_untrusted_signer_error,
     format_line_to_add,
@@ -21,6 +20,7 @@ from tasks.data.snapshots.format.signing import (
     parse_signer_fingerprint,
     read_claimed_signer,
 )
+from tasks.data.snapshots.repository import Repository, read_repository
 from tasks.data.snapshots.segments.files import MAX_SEGMENT_BYTES
 from tasks.data.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES, PARALLEL_STORE_READS, SnapshotStore
 from tasks.data.snapshots.stores.confirmation import read_confirmed
@@ -32,7 +32,7 @@ from tasks.machines.parallel import ContextThreadPool
 _MAX_SEGMENT_SIGNERS = 8
 
 
-def trust_signers_for_run(repository: SnapshotRepository, signers: Sequence[str]) -> SnapshotRepository:
+def trust_signers_for_run(repository: Repository, signers: Sequence[str]) -> Repository:
     """Return the repository with the snapshots and changes of further signers.
 
     Args:
@@ -56,7 +56,7 @@ def trust_signers_for_run(repository: SnapshotRepository, signers: Sequence[str]
     return replace(repository, catalogs=tuple(catalogs))
 
 
-def _find_public_keys(repository: SnapshotRepository, fingerprints: set[str]) -> list[str]:
+def _find_public_keys(repository: Repository, fingerprints: set[str]) -> list[str]:
     """The keys with these fingerprints, as ignored objects name them."""
     claimed_keys = set[str]()
     for catalog in repository.catalogs:
@@ -106,7 +106,7 @@ def _name_segment_signers(catalog: Catalog, store: SnapshotStore) -> Catalog:
     return replace(catalog, ignored_segments=ignored_segments)
 
 
-def _read_again(repository: SnapshotRepository, trusted: str) -> SnapshotRepository:
+def _read_again(repository: Repository, trusted: str) -> Repository:
     cluster, catalogs_by_store = repository.cluster, {catalog.store: catalog for catalog in repository.catalogs}
     with ExitStack() as stack:
         # Without a state directory, or later runs would miss the newest snapshot that this one has seen.

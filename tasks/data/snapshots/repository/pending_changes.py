@@ -13,8 +13,9 @@ from tasks.data.snapshots.capture.segment_backlog import (
     prepare_segment_backlog_dir,
     upload_permitted_backlog,
 )
-from tasks.data.snapshots.catalog import SnapshotRepository, open_repository, trust_signers_for_run
 from tasks.data.snapshots.format.signing import load_trusted_public_keys
+from tasks.data.snapshots.repository import Repository, open_repository
+from tasks.data.snapshots.repository.run_signers import trust_signers_for_run
 from tasks.data.snapshots.segments.chains import SegmentIndex
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.errors import EtcdFlowsError
@@ -26,8 +27,8 @@ _UPLOAD_SECONDS = 60.0
 @contextmanager
 def open_repository_with_pending_changes(
     cluster: Cluster, only: str = "", signers: Sequence[str] = (), *, only_latest: bool = False
-) -> Iterator[SnapshotRepository]:
-    """Like :func:`~tasks.data.snapshots.catalog.open_repository`, as if each store had got its backlog.
+) -> Iterator[Repository]:
+    """Like :func:`~tasks.data.snapshots.repository.open_repository`, as if each store had got its backlog.
 
     This is all the data that can be restored. It must not decide what is deleted.
 
