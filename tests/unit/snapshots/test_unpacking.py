@@ -133,13 +133,15 @@ def test_a_changed_byte_never_causes_an_unexpected_error(
     ("pack", "message"),
     [
         (lambda data: gzip.compress(bytes(1 << 20)), "the content of backup.txt is not an etcd database"),
-        (lzma.compress, "backup.txt is compressed with xz"),
+        (lzma.compress, "backup.txt is packed with xz"),
         (lambda data: make_zip({}), "has no etcd snapshot: it contains no files"),
         (lambda data: make_tar({"a\x1b[2J.db": b"text"}), r"has no etcd snapshot: it contains only a.\[2J.db"),
         (lambda data: make_zip({"a": data, "b": data}), "has several snapshots: a, b"),
         (lambda data: make_tar({"a": data, "b.gz": gzip.compress(data)}), "has several snapshots: a, b.gz"),
         (lambda data: make_tar({"a": data, "b.age": encrypt_bytes(data)}), "may have several snapshots: a, b.age"),
         (lambda data: make_tar({"a": data, "b.xz": lzma.compress(data)}), "several snapshots: a, b.xz"),
+        (lambda data: make_tar({"a": data, "b.enc": b"Salted__" + data[::-1]}), "several snapshots: a, b.enc"),
+        (lambda data: make_tar({"a": data, "b.gpg": b"\x8c\x0d\x04\x09" + data[::-1]}), "several snapshots: a, b.gpg"),
         (lambda data: make_tar({"a": data, "b.gz": gzip.compress(data)[:50]}), "several snapshots: a, b.gz"),
         (lambda data: make_tar({"a": data, "b.zip": PACKERS["zip"](data)}), "several snapshots: a, b.zip"),
         (lambda data: make_zip({"a": data, "b.tgz": PACKERS["ours in tar.gz"](data)}), "several snapshots: a, b.tgz"),
@@ -168,6 +170,10 @@ def test_no_snapshot_is_overlooked_behind_what_looks_like_the_end(unpack: Callab
     for content in (appended, both.replace(b"friday", b"fridaz"), both[: both.index(b"friday") + 100]):
         with pytest.raises(SnapshotDamaged, match="a damaged header or a second archive"):
             unpack(content)
+    with pytest.raises(SnapshotDamaged, match="a second archive"):
+        unpack(make_zip({"friday": database}) + make_zip({"monday": database}))
+    with pytest.raises(SnapshotDamaged, match="is truncated"):
+        unpack(both[: both.index(b"friday")])
 
 
 def make_tar_with_header(kind: bytes, size: int, content: bytes) -> bytes:

@@ -55,6 +55,13 @@ _SIGNATURES = (
     ("zip", 0, b"PK\x03\x04"),
     ("zip", 0, b"PK\x05\x06"),
     ("age", 0, b"age-encryption.org/"),
+    ("lz4", 0, b"\x04\x22\x4d\x18"),
+    ("7z", 0, b"7z\xbc\xaf\x27\x1c"),
+    ("openssl", 0, b"Salted__"),
+    ("age --armor", 0, b"-----BEGIN AGE ENCRYPTED"),
+    ("gpg", 0, b"-----BEGIN PGP MESSAGE"),
+    # The packet with the session key: for a passphrase, Curve25519, and RSA with 2048, 3072 and 4096 bits.
+    *(("gpg", 0, bytes.fromhex(start)) for start in ("8c0d04", "845e03", "85010c03", "85018c03", "85020c03")),
     # Last, since an archive may have a database's first page where a database has its second.
     ("database", 16, _BOLT_MAGIC),
     ("database", 4112, _BOLT_MAGIC),
@@ -64,8 +71,8 @@ _DECOMPRESSORS: dict[str, Callable[[Any], BufferedIOBase]] = {
     # `zstd --long=31` needs a window of up to 2 GiB; above 128 MiB, the default calls a file damaged.
     "zstd": partial(zstd.open, options={zstd.DecompressionParameter.window_log_max: 31}),
 }
-#: Only named in errors: Python may be built without these libraries.
-_UNSUPPORTED_FORMATS = ("bzip2", "xz")
+#: Only recognized, since they may have a snapshot. Python may be built without the libraries for the first two.
+_UNSUPPORTED_FORMATS = ("bzip2", "xz", "lz4", "7z", "openssl", "age --armor", "gpg")
 _UNCHANGED_STATE = "nothing was changed"
 _UNPACK_REMEDY = "unpack the snapshot yourself, and give that file"
 
@@ -157,9 +164,7 @@ class _Unpacker:
     def unpack_layer(self, source: Path, target: Path) -> None:
         file_format = detect_file_format(source)
         if file_format in _UNSUPPORTED_FORMATS:
-            raise InputError(
-                f"{self.path.name} is compressed with {file_format}, which is not read", remedy=_UNPACK_REMEDY
-            )
+            raise InputError(f"{self.path.name} is packed with {file_format}, which is not read", remedy=_UNPACK_REMEDY)
         with open(target, "xb", opener=partial(os.open, mode=0o600)) as file:
             write = _LimitedWriter(self.path.name, target.parent, file.write).write
             if file_format == "age":
@@ -267,6 +272,8 @@ def _list_archive(stack: ExitStack, source: IO[bytes], file_format: str, name: s
         zip_file = stack.enter_context(zipfile.ZipFile(source))
         files = zip_file.infolist()
         count = len(files)
+        if min((file.header_offset for file in files), default=0):  # zipfile reads only the last of two
+            raise zipfile.BadZipFile("a damaged header or a second archive precedes its files")
         entries = [  # their times have no zone, so they are not used
             _ArchiveEntry(file.filename, file.file_size, 0, partial(zip_file.open, file))
             for file in files[:MAX_ARCHIVE_ENTRIES]
@@ -290,6 +297,9 @@ def _list_archive(stack: ExitStack, source: IO[bytes], file_format: str, name: s
 
 def _check_tar_end(source: IO[bytes], offset: int) -> None:
     """Only zeros follow the last entry. tarfile silently stops at a damaged header, and before an appended archive."""
+    source.seek(offset)
+    if not source.read(1):
+        raise EOFError("it has no end marker")
     source.seek(offset)
     if any(piece.strip(b"\0") for piece in iter(partial(source.read, _READ_BYTES), b"")):
         raise tarfile.ReadError(f"a damaged header or a second archive follows byte {offset}")
