@@ -125,8 +125,8 @@ def _suspended(
     return client.set_flow_run_state(run, state, force=True).state
 
 
-def read_last_approval(expired: str) -> tuple[Approval | None, str, str, str]:
-    """The form that resumed this run, digest and snapshot of its plan, and why earlier approvals are no longer valid.
+def read_last_approval(expired: str) -> tuple[Approval | None, str, str, str, float]:
+    """The fields of :class:`ApprovalRequest` from ``answer`` on: the form that resumed this run, or why none counts.
 
     An approval is valid for one attempt that starts soon after it: a run that failed or found no worker has to be
     approved again. One whose worker was lost before the attempt started does not.
@@ -139,16 +139,16 @@ def read_last_approval(expired: str) -> tuple[Approval | None, str, str, str]:
         state for state in states if state.name == AWAITING_APPROVAL_STATE or state.is_running() or state in ends
     ]
     if len(attempts) < 2 or attempts[-2].name != AWAITING_APPROVAL_STATE:
-        return None, "", "", expired
+        return None, "", "", expired, 0.0
     resumed = states[states.index(attempts[-2]) + 1]
     if late := format_late_start(resumed.timestamp, attempts[-1].timestamp):
-        return None, "", "", f"the approval has expired: no worker was available until {late} after it was given"
+        return None, "", "", f"the approval has expired: no worker was available until {late} after it was given", 0.0
     details = attempts[-2].state_details
     answer: Any = read_flow_run_input((details.run_input_keyset or {})["response"])
     digest, _, snapshot = (details.pause_key or "").partition("\n")
     form = ApprovalForm(**answer) if answer else None
     answer = Approval(form.cluster, form.reason.strip(), form.requested_by.strip()) if form else None
-    return answer, digest, snapshot, ""
+    return answer, digest, snapshot, "", attempts[-2].timestamp.timestamp() if answer else 0.0
 
 
 def _build_form(needed: ApprovalNeeded) -> type[ApprovalForm]:

@@ -152,7 +152,7 @@ def test_an_approval_is_valid_only_for_the_attempt_right_after_it(
     if rejected or expired:
         assert (request.answer, request.snapshot) == (None, "")
         return
-    assert request.snapshot == snapshot
+    assert (request.snapshot, request.asked_at) == (snapshot, waits.timestamp.timestamp())
     assert approval.require_approval(plan, request).reason == "disks lost"
 
 
