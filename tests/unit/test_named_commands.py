@@ -37,7 +37,7 @@ OTHERS = """
 --no-new-privs --kubeconfig --request-timeout --ignore-preflight-errors --ignore-not-found --wait
 --permanent --listen-client-urls --advertise-client-urls --print-join-command --certificate-key --upload-certs --force
 --node-name --skip-hash-check
---skip-remove-member --follow-symlinks
+--skip-remove-member --follow-symlinks --keys
 """
 #: Words that are built like the name of a command, and are none.
 NO_COMMANDS = {
