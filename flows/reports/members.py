@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 from flows.reports.common import MemberModel, PhaseTiming, PlanModel, PlannedReport, render_members, render_timings
 from tasks.base.config.cluster import Cluster, Host
+from tasks.base.copy_id import CopyId
 from tasks.base.messages import NO_CLUSTER, Command, Message, Wording
 from tasks.base.output.blocks import Block, CommandLine, Headline, Notes, Text
 from tasks.base.output.report import RenderOnly, ReportPart
@@ -77,7 +78,7 @@ class JoinReport(PlannedReport):
         yield render_timings(self.phases)
 
     def _render_previous_data(self) -> Iterator[Block]:
-        place = f"{self.member}:{self.previous_data_dir}"
+        place: str = CopyId.of_directory(self.member, self.previous_data_dir)
         if self.previous_data:
             place = f"snapshot {self.previous_data}, and in {place}"
         if self.previous_data_verdict == "equal":

@@ -15,6 +15,7 @@ from deployments.cli.command_builder import CommandWithProgress, json_option
 from deployments.cli.output import print_report, truncate_rows
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.release import load_default_release
+from tasks.base.copy_id import CopyId
 from tasks.base.local.output_files import check_name_unused
 from tasks.base.messages import Command, Wording
 from tasks.base.output.blocks import Block, CommandLine, Headline, Notes, Table, Text, Tone
@@ -279,13 +280,13 @@ def _fetch_source(source: str, cluster: Cluster | None) -> Iterator[Path]:
         with local_scratch_directory() as scratch:
             yield unpack_snapshot_file(Path(source), scratch, cluster, keep_damaged=True)
         return
-    name, colon, directory = source.partition(":")
-    host = next((host for host in cluster.hosts if colon and host.name == name), None) if cluster else None
+    name = CopyId(source)
+    host = next((host for host in cluster.hosts if name.path and host.name == name.host), None) if cluster else None
     if cluster is None or host is None:
         yield Path(source)
         return
     with local_scratch_directory() as scratch:
-        listing, copy = DataDirReader(cluster, {}, scratch, "").copy(host, directory)
+        listing, copy = DataDirReader(cluster, {}, scratch, "").copy(host, name.path)
         for file in listing.files:
             os.utime(copy / "member" / file.path, (float(file.stamp),) * 2)
         yield copy

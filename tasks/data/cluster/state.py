@@ -244,11 +244,6 @@ def _without_current_data(host: HostTimelineState) -> HostTimelineState:
     return host._replace(data=tuple(version for version in host.data if version[0] != host.runs))
 
 
-def from_data_dir_args(host: str, path: str) -> tuple[str, str]:
-    """The option of disaster-restore that restores a data directory."""
-    return "--from-data-dir", f"{host}:{path}"
-
-
 def dead_host_args(names: Iterable[str]) -> list[str]:
     """The options of disaster-restore that give up these hosts."""
     return [word for name in names for word in ("--dead", name)]

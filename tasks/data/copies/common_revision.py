@@ -112,7 +112,7 @@ def _trace_origins(
     """Yield a copy, the snapshot that its timeline was restored from, and so on, while the inventory has them."""
     copy = inventory.find_state(name)
     while copy:
-        yield _State(inventory.containers[copy], revision, copy.timeline, copy.snapshot_id)
+        yield _State(inventory.containers[copy], revision, copy.timeline, copy.name.snapshot_id)
         timeline = timelines.get(copy.timeline)
         # Someone may have put other data next to the record.
         if timeline is None or timeline.etcd_id != copy.cluster_id:

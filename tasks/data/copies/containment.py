@@ -111,7 +111,7 @@ def are_comparable(first: HashKV | None, second: HashKV | None) -> bool:
 def _is_snapshot_of(container: DataCopy, copy: DataCopy) -> bool:
     """Whether ``container`` was made from ``copy``, which has not changed since; that needs no hash."""
     if container.is_replayed:
-        return container.snapshot_id == copy.name
+        return container.name.snapshot_id == copy.name
     if container.kind != "snapshot":
         return False
     if copy.kind == "member":

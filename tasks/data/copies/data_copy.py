@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Literal, NamedTuple
 
+from tasks.base.copy_id import CopyId
 from tasks.base.output.units import plural
 from tasks.data.snapshots.format.marks import RecordedDifferenceKind
 from tasks.machines.etcd.members import HashKV
@@ -50,8 +51,6 @@ class DataCopy:
     """One copy of the data.
 
     Args:
-        name: The name of a snapshot, as ``--snapshot`` takes it; otherwise ``HOST:PATH``, or a member's name without
-            hosts.
         cluster_id: etcd's id of the cluster that wrote it; empty if unknown.
         timeline: Number of its timeline; 0 if unknown.
         revision: It has all writes up to this one; 0 if it was not read.
@@ -74,7 +73,7 @@ class DataCopy:
         witness_lease: For a backup, the id of its witness (:mod:`.witnesses`); empty if it has none.
     """
 
-    name: str
+    name: CopyId
     kind: CopyKind
     cluster_id: str
     timeline: int
@@ -106,14 +105,9 @@ class DataCopy:
         return self.kind in ("backup", "snapshot")
 
     @property
-    def snapshot_id(self) -> str:
-        """The id of a stored copy's snapshot, without the revision of the changes that are stored after it."""
-        return self.name.partition("@")[0]
-
-    @property
     def is_replayed(self) -> bool:
         """Whether it is a snapshot with the changes that are stored after it, which are only those of keys."""
-        return self.is_stored and self.name != self.snapshot_id
+        return self.is_stored and bool(self.name.revision_text)
 
     @property
     def is_in_use(self) -> bool:
@@ -144,7 +138,7 @@ class DataCopy:
         """Whether it is the snapshot that a restore has taken its data from, or in which it has stored that data."""
         if not self.is_stored or source.kind != "directory":
             return self.is_stored and self.name == source.name
-        is_of_member = self.source in (source.name, source.name.partition(":")[0])
+        is_of_member = self.source in (source.name, CopyId(source.name).host)
         return is_of_member and (self.timeline, self.revision) == (source.timeline, source.revision)
 
     def with_hashes(self, *hashes: HashKV | None) -> DataCopy:

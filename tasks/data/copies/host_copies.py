@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 
 from tasks.base.config.cluster import Cluster, Host, MemberEndpoint
+from tasks.base.copy_id import CopyId
 from tasks.data.cluster.data_dir_reader import DataDirCopy
 from tasks.data.cluster.member_status import get_current_statuses, hosts_with_running_member
 from tasks.data.cluster.state import ClusterState, data_dir_timeline_number, unmanaged_timeline_number
@@ -139,7 +140,7 @@ def describe_members(
     """Return the data of each member that responds, by name. Pure."""
     copies = {
         name: DataCopy(
-            name=f"{name}:{state.facts[name].data_dir.path}" if state else name,
+            name=CopyId.of_directory(name, state.facts[name].data_dir.path) if state else CopyId(name),
             kind="member",
             cluster_id=status.cluster_id,
             timeline=_running_timeline(state, name) if state else 0,
@@ -226,7 +227,7 @@ def _describe_unused_directory(host_name: str, directory: DataDir, timeline_numb
     record = get_data_dir_timeline(directory)
     created = max(0.0, timeline_start_time(timeline_number).timestamp())
     return DataCopy(
-        name=f"{host_name}:{directory.path}",
+        name=CopyId.of_directory(host_name, directory.path),
         kind="directory",
         cluster_id=record.etcd_id if record else "",
         timeline=timeline_number,

@@ -23,6 +23,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import NamedTuple, get_args
 
+from tasks.base.copy_id import CopyId
 from tasks.data.copies.containment import Containment, Purpose, compare_copies, contains
 from tasks.data.copies.data_copy import CopyKind, DataCopy, Difference
 from tasks.machines.timelines.record import EMPTY_REVISION, Timeline, timeline_start_time
@@ -94,7 +95,7 @@ class Inventory:
 
     def find_state(self, name: str) -> DataCopy | None:
         """Like :meth:`find`, but ``ID@REVISION`` also finds the snapshot from which that state is rebuilt."""
-        return self.find(name) or self.find(name.partition("@")[0])
+        return self.find(name) or self.find(CopyId(name).snapshot_id)
 
     def contained_in(self, container: DataCopy) -> list[DataCopy]:
         """Return a head and the copies that it contains, the best one to restore first."""

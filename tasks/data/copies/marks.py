@@ -72,7 +72,7 @@ def list_hash_marks(inventory: Inventory, stored: StoredCopies, now: datetime) -
         if copy.difference.kind not in ("hash", "outvoted"):
             continue
         mark = make_difference_mark(stored.entries[copy.name].manifest, copy.difference, now)
-        snapshot = inventory.get(copy.snapshot_id)
+        snapshot = inventory.get(copy.name.snapshot_id)
         if not copy.is_replayed:
             yield mark
         elif snapshot.difference is None:  # only the changes after it differ
@@ -123,13 +123,13 @@ def list_revision_marks(catalogs: Sequence[Catalog], cluster_revision: ClusterRe
         for head in list_stored_copies([catalog]).take_inventory(now).heads:
             is_recorded = any(split.revision <= revision for split in stored.list_splits(head))
             if head.name in copies_ahead and not is_recorded:
-                marks[head.snapshot_id] = make_difference_mark(stored.entries[head.name].manifest, difference, now)
+                marks[head.name.snapshot_id] = make_difference_mark(stored.entries[head.name].manifest, difference, now)
     return [replace(mark, at=time) for mark in marks.values()]
 
 
 def list_missed_marks(catalogs: Sequence[Catalog], inventory: Inventory, stored: StoredCopies) -> list[Mark]:
     """Return the marks of undecided snapshots that a store lacks, for example since it was down. Pure."""
-    undecided_ids = {copy.snapshot_id for copy in inventory.undecided if copy.is_stored}
+    undecided_ids = {copy.name.snapshot_id for copy in inventory.undecided if copy.is_stored}
     entries = [entry for catalog in catalogs for entry in catalog.entries if entry.id in undecided_ids]
     marks = {
         mark.id: mark

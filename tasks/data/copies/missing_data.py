@@ -8,6 +8,7 @@ from functools import cache
 from typing import NamedTuple
 
 from tasks.base.config.cluster import Cluster
+from tasks.base.copy_id import CopyId
 from tasks.base.findings import Finding
 from tasks.base.messages import Command, Message
 from tasks.base.overrides import Override
@@ -91,11 +92,11 @@ def _compare_with_marked_snapshots(survey: CopySurvey, serving: DataCopy) -> Non
     compared_names = set[str]()
     while True:  # if the difference of a head ends, a snapshot that it has contained may be the next head
         inventory = survey.take_inventory()
-        snapshot_ids = {copy.snapshot_id for copy in (*inventory.heads, *inventory.outvoted)}
+        snapshot_ids = {copy.name.snapshot_id for copy in (*inventory.heads, *inventory.outvoted)}
         marked_copies = [
             copy
             for copy in inventory.undecided
-            if copy.is_stored and copy.snapshot_id in snapshot_ids and survey.stored.list_splits(copy)
+            if copy.is_stored and copy.name.snapshot_id in snapshot_ids and survey.stored.list_splits(copy)
         ]
         if compared_names.issuperset(copy.name for copy in marked_copies):
             return
@@ -207,7 +208,7 @@ def list_outvoted_reminders(cluster: Cluster, inventory: Inventory) -> list[Find
     findings = []
     for copy in inventory.outvoted:
         text = (
-            f"the majority of the members has outvoted the data of {copy.source.partition(':')[0]}, which is kept as "
+            f"the majority of the members has outvoted the data of {CopyId(copy.source).host}, which is kept as "
             f"{copy.name}: it is damaged, unless the others were reset and lack its writes"
         )
         confirmation = Message("if the cluster's data is right, confirm that: ", build_confirmation_command(cluster))

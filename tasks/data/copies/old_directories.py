@@ -24,6 +24,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
 
+from tasks.base.copy_id import CopyId
 from tasks.base.messages import Message
 from tasks.base.output.progress import emit
 from tasks.data.cluster.data_dir_reader import DataDirCopy, DataDirReader
@@ -107,7 +108,7 @@ def store_rebuilt_member(
         may_stay_on_host = isinstance(error, StoreError) and member.is_listed
         if not is_enough(member.result, Purpose.KEEP_ONLY_ON_HOST if may_stay_on_host else Purpose.SKIP_STORING):
             raise
-        text = f"its data seems to be only behind, and stays in {read_dir.data.where.partition(':')[2]}: "
+        text = f"its data seems to be only behind, and stays in {read_dir.data.where.path}: "
         emit("warning", Message(text, error.message), host=name)
         return StoredDataDir(verdict=_VERDICTS[member.result])
     member = _compare_after_compaction(member, reader, read_dir)  # only now, since this compacts the copy
@@ -208,10 +209,10 @@ def find_prepared_heads(state: ClusterState, host_name: str) -> set[str]:
     """
     copies = describe_members(state, state.statuses, state.views, time.time())
     heads = CopySurvey(state.cluster, (), RunningMembers({}, state.statuses, copies), state).take_inventory().heads
-    return {head.name.partition(":")[2] for head in heads if head.kind == "prepared" and head.host == host_name}
+    return {head.name.path for head in heads if head.kind == "prepared" and head.host == host_name}
 
 
-def is_directory_stored(name: str, last_written: float, entries: Iterable[CatalogEntry]) -> bool:
+def is_directory_stored(name: CopyId, last_written: float, entries: Iterable[CatalogEntry]) -> bool:
     """Whether a directory that is not in use may be deleted without being stored again. Pure.
 
     Args:

@@ -18,6 +18,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
+from tasks.base.copy_id import CopyId
 from tasks.base.messages import Command, Message, Options
 from tasks.base.next_steps import NextStep, run_step
 from tasks.base.output.progress import emit
@@ -129,15 +130,14 @@ class RestoreSurvey:
         """Return the directories that members have used, and that could not be read, or only in part."""
         unread = list[UnreadCopy]()
         for name, read_dir in self._get_used_dirs().items():
-            host_name, _, path = name.partition(":")
-            problem = read_dir.problem if read_dir else explain_unreadable_dir(self.state.facts[host_name], path)
+            problem = read_dir.problem if read_dir else explain_unreadable_dir(self.state.facts[name.host], name.path)
             if problem:
                 unread.append(UnreadCopy(name, problem))
         return unread
 
-    def _get_used_dirs(self) -> dict[str, DataDirCopy | None]:
-        facts = self.state.facts
-        left_behind = {f"{name}:{other.path}" for name in facts for other in facts[name].data_dir.all if other.replaced}
+    def _get_used_dirs(self) -> dict[CopyId, DataDirCopy | None]:
+        directories = ((name, other) for name, facts in self.state.facts.items() for other in facts.data_dir.all)
+        left_behind = {CopyId.of_directory(name, other.path) for name, other in directories if other.replaced}
         return {name: read_dir for name, read_dir in self.copies.read_dirs.items() if name not in left_behind}
 
     def read_log_tails(self, cluster_id: str, index: int) -> tuple[list[LogTail], list[UnreadCopy]]:
@@ -153,11 +153,10 @@ class RestoreSurvey:
             EtcdFlowsError: A host or this machine has failed.
         """
         tails, unread = list[LogTail](), list[UnreadCopy]()
-        for name, read_dir in self._get_used_dirs().items():
-            host_name, _, path = name.partition(":")
+        for directory, read_dir in self._get_used_dirs().items():
             if read_dir is None:  # its log still shows what the cluster has written
                 with suppress(InputError):
-                    log_tail = self.reader.copy_log_tail(self.state.cluster.host(host_name), path, index)
+                    log_tail = self.reader.copy_log_tail(self.state.cluster.host(directory.host), directory.path, index)
                     tails.append(replace(log_tail, applied_index=0))
             elif read_dir.tail:
                 tails.append(read_dir.tail)
@@ -262,10 +261,10 @@ class RestoreSurvey:
         return open_hash_reader(serve, head.hash)
 
 
-def copy_named_data_dir(state: ClusterState, location: str, reader: DataDirReader) -> DataDirCopy:
+def copy_named_data_dir(state: ClusterState, location: CopyId, reader: DataDirReader) -> DataDirCopy:
     """Copy a data directory, or only a database, from ``HOST:PATH`` or a path on this machine."""
-    name, colon, path = location.partition(":")
-    host = next((host for host in state.cluster.hosts if colon and host.name == name), None)
+    path = location.path
+    host = next((host for host in state.cluster.hosts if path and host.name == location.host), None)
     if host is None:
         return reader.copy_and_inspect(state.cluster.hosts[0], Path(location).absolute(), is_local=True)
     if host.name not in state.facts:

@@ -7,6 +7,7 @@ from functools import partial
 from pathlib import Path
 
 from tasks.base.config.cluster import Cluster
+from tasks.base.copy_id import CopyId
 from tasks.data.cluster.data_dir_reader import DataDirCopy
 from tasks.data.cluster.state import ClusterState
 from tasks.data.copies.common_revision import (
@@ -40,7 +41,7 @@ class RestoredState:
         database: A file on this machine with its history; None if there is none.
     """
 
-    name: str
+    name: CopyId
     revision: int
     database: Path | None = None
 
@@ -98,8 +99,7 @@ def open_source_comparer(
     records = [entry.manifest.timeline for entry in stored.entries.values()]
     records += map(state.find_timeline, known_timeline_numbers(state.facts.values()))
     timelines = {record.number: record for record in records if record}
-    snapshot_id = source.name.partition("@")[0]
-    known_hash = next((copy.hash for copy in stored.copies if copy.name == snapshot_id), None)
+    known_hash = next((copy.hash for copy in stored.copies if copy.name == source.name.snapshot_id), None)
     serve = partial(serve_database, state.cluster, source.database, scratch) if source.database else None
     with open_hash_reader(serve, known_hash) as read_hash:
         yield SourceComparer(source, read_hash, timelines)
@@ -197,8 +197,8 @@ def _is_damaged_snapshot(
 
     Its damage is the usual reason to restore an older one. A store that fails shows nothing.
     """
-    snapshot_id = copy.snapshot.partition("@")[0]
-    if not snapshot_id or snapshot_id == source.name.partition("@")[0]:
+    snapshot_id = CopyId(copy.snapshot).snapshot_id
+    if not snapshot_id or snapshot_id == source.name.snapshot_id:
         return False
     entries = [entry for catalog in catalogs for entry in catalog.entries if entry.id == snapshot_id]
     with suppress(EtcdFlowsError), reopen_repository(cluster, catalogs) as repository:

@@ -24,6 +24,7 @@ from datetime import datetime
 from itertools import pairwise
 
 from tasks.base.config.snapshots import RetentionSettings
+from tasks.base.copy_id import CopyId
 from tasks.data.copies.change_retention import find_possible_base_snapshot_ids
 from tasks.data.copies.containment import Purpose, contains
 from tasks.data.copies.inventory import Inventory
@@ -127,7 +128,7 @@ def _list_views(catalog: Catalog, other_catalogs: Sequence[Catalog]) -> list[lis
 def _find_undecided_differences(inventory: Inventory) -> dict[str, str]:
     """Why the snapshots that differ from the cluster are kept, by id."""
     return {
-        copy.snapshot_id: f"kept until you have decided which data is right: {copy.difference.explanation}"
+        copy.name.snapshot_id: f"kept until you have decided which data is right: {copy.difference.explanation}"
         for copy in inventory.undecided
         if copy.difference
     }
@@ -150,7 +151,7 @@ def _find_heads_and_evidence(
         removable_ids: The snapshots' ids, in the order in which they are given up.
     """
 
-    def list_what_counts(without_ids: Collection[str]) -> list[tuple[set[str], set[str]]]:
+    def list_what_counts(without_ids: Collection[str]) -> list[tuple[set[CopyId], set[str]]]:
         results = []
         for catalogs in views:
             remaining = [replace(catalog, objects={}).without_snapshots(without_ids) for catalog in catalogs]

@@ -53,7 +53,7 @@ class StoredCopies:
 
     def list_splits(self, copy: DataCopy) -> list[Split]:
         """Return the marks that record a difference between a stored copy and its cluster."""
-        return list_splits(self.marks[copy.snapshot_id], copy.revision)
+        return list_splits(self.marks[copy.name.snapshot_id], copy.revision)
 
 
 def find_time_after(copies: Iterable[DataCopy], now: datetime) -> float:

@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 from functools import partial
 
 from tasks.base.config.cluster import Cluster
+from tasks.base.copy_id import CopyId
 from tasks.base.output.progress import emit
 from tasks.data.cluster.data_dir_reader import DataDirCopy
 from tasks.data.cluster.state import ClusterState
@@ -84,7 +85,7 @@ class CopySurvey:
         state: None if the hosts are not known, or not looked at.
 
     Attributes:
-        read_dirs: The directories that were copied to this machine, by ``HOST:PATH``; None for the damaged ones.
+        read_dirs: The directories that were copied to this machine; None for the damaged ones.
         recording_errors: Why something that this run has seen is not recorded in all stores.
     """
 
@@ -93,7 +94,7 @@ class CopySurvey:
     members: RunningMembers = field(default_factory=RunningMembers)
     state: ClusterState | None = None
 
-    read_dirs: dict[str, DataDirCopy | None] = field(default_factory=dict, init=False)
+    read_dirs: dict[CopyId, DataDirCopy | None] = field(default_factory=dict, init=False)
     recording_errors: list[EtcdFlowsError] = field(default_factory=list, init=False)
     stored: StoredCopies = field(init=False)
     _hashes: dict[str, set[HashKV]] = field(default_factory=dict, init=False)

@@ -6,6 +6,7 @@
 from dataclasses import replace
 
 from tasks.base.config.cluster import Cluster
+from tasks.base.copy_id import CopyId
 from tasks.base.messages import NO_CLUSTER, Command, Message, Options, Wording
 from tasks.base.next_steps import NextStep, run_step
 from tasks.base.output.units import plural
@@ -284,7 +285,7 @@ def _list_salvage_steps(evidence: Evidence) -> list[NextStep]:
 
 def build_salvage_command(state: ClusterState, name: str) -> Command:
     """Return the command that salvages the data directory which a member uses."""
-    source, cluster = f"{name}:{state.facts[name].data_dir.path}", state.cluster
+    source, cluster = CopyId.of_directory(name, state.facts[name].data_dir.path), state.cluster
     target = f"{cluster.name}-{name}-salvaged.db"
     return Command("salvage", source, target, "--cluster", cluster.cli_argument, cluster=NO_CLUSTER)
 

@@ -4,12 +4,13 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.commands import build_member_command
+from tasks.base.copy_id import CopyId
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.next_steps import NextStep, run_step
 from tasks.base.overrides import Override
 from tasks.data.cluster.member_ids import find_unstarted_founders
 from tasks.data.cluster.quorum import Quorum
-from tasks.data.cluster.state import ClusterState, from_data_dir_args
+from tasks.data.cluster.state import ClusterState
 from tasks.data.snapshots.catalog import UnusableNewerData
 from tasks.errors import EtcdFlowsError, StoreElsewhere, join_remedies
 from tasks.health.advice.evidence import Evidence, NewestBackup
@@ -76,7 +77,7 @@ def describe_unconfirmed_blame(quorum: Quorum) -> tuple[str, ...]:
 
 def member_restore_step(state: ClusterState, name: str) -> NextStep:
     """Return the step that keeps the data of one member. During a CORRUPT alarm, that data has the alarm, too."""
-    options = from_data_dir_args(name, state.facts[name].data_dir.path)
+    options = ("--from-data-dir", CopyId.of_directory(name, state.facts[name].data_dir.path))
     overrides = ("--accept", Override.CORRUPT) if state.quorum and state.quorum.has_any_corrupt_alarm else ()
     return run_step(
         f"To keep the data of {name}, restore it on all members", state.restore_command(*options, *overrides)

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal, NamedTuple
 
+from tasks.base.copy_id import CopyId
 from tasks.machines.timelines.record import EMPTY_REVISION
 
 #: Why a data directory gave only a part of its writes. ``no-database``: the log is not that of the database.
@@ -74,7 +75,7 @@ class UnreadCopy:
     @property
     def host(self) -> str:
         """Name of its host, or of the store."""
-        return self.name.partition(":")[0]
+        return CopyId(self.name).host
 
 
 class LoggedChange(NamedTuple):

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
 from tasks.base.config.cluster import Host
+from tasks.base.copy_id import CopyId
 from tasks.base.messages import Command, Message, Options, Wording
 from tasks.base.output.units import format_size
 from tasks.base.overrides import Override
@@ -131,7 +132,9 @@ def _check_no_head_among(
     state: ClusterState, catalogs: Sequence[Catalog], old_dirs: Mapping[str, Iterable[OldDataDir]]
 ) -> None:
     """Refuse while one of the directories has writes that are nowhere else, and that nobody has given up."""
-    locations = {f"{name}:{old_dir.path}" for name, host_dirs in old_dirs.items() for old_dir in host_dirs}
+    locations = {
+        CopyId.of_directory(name, old_dir.path) for name, host_dirs in old_dirs.items() for old_dir in host_dirs
+    }
     if heads := [head for head in find_heads_on_hosts(state, catalogs) if head.name in locations]:
         raise Refused(describe_missing_heads(heads), remedy=Command("check-cluster", cluster=state.cluster))
 
@@ -228,7 +231,7 @@ def plan_old_data_storage(pruning: DataDirPruning, accept: Collection[str]) -> P
         for old_dir in pruning.dirs_to_remove(host_name):
             path = old_dir.path
             if not old_dir.has_data or is_directory_stored(
-                f"{host_name}:{path}", old_dir.last_written, pruning.snapshots
+                CopyId.of_directory(host_name, path), old_dir.last_written, pruning.snapshots
             ):
                 continue
             summary = (

@@ -5,6 +5,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from tasks.base.config.cluster import Cluster
+from tasks.base.copy_id import CopyId
 from tasks.base.messages import Command, Message, Options
 from tasks.base.next_steps import NextStep, run_step
 from tasks.base.overrides import Override
@@ -76,7 +77,7 @@ def check_snapshot_exists(cluster: Cluster, choice: SnapshotChoice) -> None:
     """
     if choice.snapshot in ("", "latest") or choice.is_point_in_time:
         return
-    name = choice.snapshot.partition("@")[0]
+    name = CopyId(choice.snapshot).snapshot_id
     with suppress(Refused, StoreError), open_cluster_stores(cluster, choice.store) as stores:
         listed_ids, failed = run_on_stores(stores, list_manifest_ids, _STORE_PATIENCE_SECONDS)
         if failed or any(is_name_of_snapshot(name, listed_id) for ids in listed_ids.values() for listed_id in ids):
@@ -196,7 +197,7 @@ def check_clone_is_separate(clone: Cluster, owner: Cluster, source: RestoreSourc
         Refused: It has that name, and the original is on other machines.
     """
     original_members = source.others.members
-    if source.is_file:
+    if source.name.kind == "file":
         # Each restore changes the ids, so an older file knows the members only by their peer URLs.
         listed = set(source.contents.members)
         original_members = tuple(member for member in original_members if listed & {member.id, *member.peer_urls})
@@ -261,7 +262,7 @@ def restore_source_errors(
     """
     errors = []
     if not source.has_checksum and Override.NO_CHECKSUM not in accept:
-        condition = "use one saved by etcdctl; if there is none" if source.is_file else "to restore it"
+        condition = "use one saved by etcdctl; if there is none" if source.name.kind == "file" else "to restore it"
         message = f"{source.name} has no checksum, so damage can't be detected"
         errors.append(Refused(message, remedy=Message(f"{condition}: ", Options("--accept", Override.NO_CHECKSUM))))
     if Override.OTHER_CLUSTER not in accept:

@@ -146,7 +146,7 @@ def snapshot_contents_notes(
         drop = "" if data.creates_cluster else Message(". To leave them out, add ", Options("--leases", "drop"))
         notes.append(Message(f"restored with their full TTL: keys with a lease: {describe_leased_keys(kept)}", drop))
     if not data.timeline.clone:
-        has_unknown_ttl = data.source.has_stored_changes and any(
+        has_unknown_ttl = data.source.name.revision_text and any(
             lease.keys and lease.ttl == FALLBACK_LEASE_TTL_SECONDS for lease in contents.leases
         )
         if has_unknown_ttl:

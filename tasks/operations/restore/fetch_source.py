@@ -12,6 +12,7 @@ from itertools import chain
 from pathlib import Path
 
 from tasks.base.config.cluster import Cluster
+from tasks.base.copy_id import CopyId
 from tasks.base.local.invoking_user import borrow_input_file
 from tasks.base.messages import Command, Message, Options
 from tasks.base.output.progress import emit
@@ -167,7 +168,7 @@ def find_fallback(error: EtcdFlowsError, catalogs: Sequence[Catalog], entry: Cat
         return ""
     earlier = stored.entries[heads[0].name]
     if earlier.segment_chain and earlier.manifest.revision_max < entry.revision < earlier.revision:
-        return f"{earlier.id}@{entry.revision}"
+        return earlier.name.at_revision(entry.revision)
     return earlier.name
 
 
@@ -330,7 +331,7 @@ def describe_source_file(
 ) -> RestoreSource:
     """Describe a database file on this machine that has been verified and read."""
     return RestoreSource(
-        name=f"file:{path.name}",
+        name=CopyId.of_file(path.name),
         path=path,
         bytes=digest.bytes,
         sha256=digest.sha256,

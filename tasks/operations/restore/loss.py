@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from tasks.base.copy_id import CopyId
 from tasks.data.snapshots.database.contents import DatabaseLease
 from tasks.machines.timelines.previous_copies import (
     ComparedCopy,
@@ -133,7 +134,7 @@ def compute_loss(
     ]
     unknown = _list_unknown_copies(comparison)
     doubtful_hosts = {host for history in (*undone, *not_compared) for host in history.hosts}
-    doubtful_hosts.update(copy.name.partition(":")[0] for copy in unknown if copy.reason != "log-not-read")
+    doubtful_hosts.update(CopyId(copy.name).host for copy in unknown if copy.reason != "log-not-read")
     return Loss(
         origin=origin,
         undone=tuple(undone),

@@ -5,6 +5,7 @@ import tempfile
 from dataclasses import replace
 from pathlib import Path
 
+from tasks.base.copy_id import CopyId
 from tasks.base.messages import Message
 from tasks.base.output.progress import emit
 from tasks.data.cluster.data_dir_reader import DataDirCopy, DataDirReader
@@ -34,7 +35,7 @@ def fetch_from_member(state: ClusterState, member: MemberStatus, reader: DataDir
         saved = replace(saved, facts=replace(facts, keys=source.contents.keys))
     return replace(
         source,
-        name=f"{member.name}:{data_dir.path}",
+        name=CopyId.of_directory(member.name, data_dir.path),
         taken_at=taken_at,
         version=member.version,
         cluster=cluster.name,

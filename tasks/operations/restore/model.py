@@ -8,6 +8,7 @@ from functools import cached_property
 from pathlib import Path
 
 from tasks.base.config.cluster import Cluster, Host
+from tasks.base.copy_id import CopyId
 from tasks.base.messages import Command, Message, Options, Wording
 from tasks.base.run import current_run
 from tasks.data.cluster.disk_space import required_bytes_for_data
@@ -158,7 +159,7 @@ class RestoreRequest:
     @property
     def source_to_fetch(self) -> SnapshotChoice:
         """The snapshot that was approved, even if there is a newer backup by now; otherwise the operator's choice."""
-        if is_snapshot_id(self.approved_snapshot.partition("@")[0]):  # not a file, or a member's data
+        if is_snapshot_id(CopyId(self.approved_snapshot).snapshot_id):  # not a file, or a member's data
             return SnapshotChoice(self.approved_snapshot, store=self.choice.store)
         return self.choice
 
@@ -331,10 +332,11 @@ class Restore:
         return {name: replace(state_file, held=True) for name, state_file in state_files.items()}
 
     @cached_property
-    def moved_dirs(self) -> dict[str, str]:
+    def moved_dirs(self) -> dict[str, CopyId]:
         """The restore moves another tool's directories: the new ``HOST:PATH`` of each, by the previous one."""
+        facts = self.state.facts
         return {
-            f"{name}:{self.state.facts[name].data_dir.path}": f"{name}:{state_file.data_dir}"
+            CopyId.of_directory(name, facts[name].data_dir.path): CopyId.of_directory(name, state_file.data_dir)
             for name, state_file in self.first_timeline.state_files.items()
         }
 

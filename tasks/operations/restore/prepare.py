@@ -8,7 +8,6 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Literal
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.current_cluster import use_cluster
@@ -216,22 +215,16 @@ def _define_timeline(
 ) -> Timeline:
     known_numbers = {*known_timeline_numbers(state.facts.values()), source.timeline}
     cluster_uuid = "" if request.clone else find_cluster_uuid(state.cluster, state.facts) or source.uuid
-    name = source.name.removeprefix("file:")
+    name = source.name
     return new_timeline(
         members,
         new_timeline_number(datetime.now(UTC), known_numbers),
         cluster_uuid or str(uuid.uuid4()),
         secrets.token_hex(8),
-        TimelineSource(_source_kind(source), name, source.timeline, source.revision, bool(source.applied_logs)),
+        TimelineSource(name.kind, name.in_timeline, source.timeline, source.revision, bool(source.applied_logs)),
         first_revision=file.revision + revision_bump if revision_bump else 0,
         revoked_ttl=revoked_ttl,
         clone=request.clone,
         requested_by=request.requested_by,
         reason=request.reason,
     )
-
-
-def _source_kind(source: RestoreSource) -> Literal["snapshot", "file", "directory"]:
-    if source.is_file:
-        return "file"
-    return "directory" if ":" in source.name or "/" in source.name else "snapshot"

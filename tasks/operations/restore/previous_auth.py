@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tasks.base.config.cluster import Cluster, Host
+from tasks.base.copy_id import CopyId
 from tasks.base.messages import Message
 from tasks.base.output.progress import emit
 from tasks.data.clients.stored_users import StoredUsers, read_stored_users
@@ -99,7 +100,7 @@ def _read_each_data_dir[T](
         directory = facts.data_dir.in_use
         if directory is None or directory.prepared or directory.replaced:
             return None
-        name = f"{host.name}:{directory.path}"
+        name = CopyId.of_directory(host.name, directory.path)
         if name in local_databases:
             with BoltFile(local_databases[name]) as file:
                 content = read_file(file)
@@ -127,7 +128,7 @@ def _read_stores(source: RestoreSource, scratch: Path, *, may_download: bool) ->
     if owner is None or newest is None:
         return None
     in_changes, in_snapshot = read_auth_of_changes(owner, catalogs, newest), newest.manifest.auth
-    if newest.id == source.name.partition("@")[0]:
+    if newest.id == source.name.snapshot_id:
         in_snapshot = AuthStatus(source.contents.auth_enabled, source.contents.auth_revision)
     elif in_snapshot is None and in_changes is None and may_download:
         in_snapshot = _read_snapshot(owner, catalogs, newest, scratch, read_auth_status)

@@ -15,6 +15,7 @@ from dataclasses import replace
 from functools import partial
 
 from tasks.base.config.cluster import Host
+from tasks.base.copy_id import CopyId
 from tasks.base.messages import Command, Message
 from tasks.base.output.progress import emit
 from tasks.base.overrides import Override
@@ -117,7 +118,7 @@ def find_kept_source_dir(restore: Restore) -> PreviousDataDir | None:
     """Return the directory in use that still has the data to restore after the stop; None if there is none. Pure."""
     source = restore.data.source
     facts, state_file = restore.state.facts.get(source.host), restore.previous_state_files.get(source.host)
-    if facts is None or state_file is None or source.name != f"{source.host}:{facts.data_dir.path}":
+    if facts is None or state_file is None or source.name.path != facts.data_dir.path:
         return None
     if isinstance(source.unstored, SavedSnapshot) and not facts.data_dir.is_open:
         return None
@@ -143,7 +144,7 @@ def list_members_without_files(restore: Restore) -> list[ComparedCopy]:
 
 def compute_planned_loss(restore: Restore) -> Loss:
     """Return what a restore will lose, with the paths that the directories have before it. Pure."""
-    names = {directory.name for directory in list_data_dirs_to_store(restore)}
+    names: set[str] = {directory.name for directory in list_data_dirs_to_store(restore)}
     names |= {copy.name for copy in list_members_without_files(restore)}
     names |= {name for name, new_name in restore.moved_dirs.items() if new_name in names}
     origin, state = _describe_origin(restore, restore.data.source.name, ""), restore.state
@@ -160,11 +161,11 @@ def compute_final_loss(restore: Restore, outcome: Outcome) -> Loss:
 
 def _describe_origin(restore: Restore, name: str, snapshot_id: str) -> RestoredOrigin:
     source = restore.data.source
-    is_in_own_stores = source.is_stored and source.cluster == restore.cluster.name
+    is_in_own_stores = source.name.kind == "snapshot" and source.cluster == restore.cluster.name
     return RestoredOrigin(
         name,
         snapshot=source.name if is_in_own_stores else snapshot_id,
-        time=None if source.is_file else source.taken_at,  # the date of a file may be that of a copy
+        time=None if source.name.kind == "file" else source.taken_at,  # the date of a file may be that of a copy
         dropped_leases=list_revoked_leases(source.contents, restore.data.revoked_ttl),
         auth_loss=find_auth_loss(restore.previous_auth, source, enables_auth=restore.cluster.clients is not None),
     )
@@ -187,7 +188,7 @@ def check_previous_data_can_be_stored(restore: Restore, context: RunContext) -> 
         Refused: One of the two has failed.
     """
     cluster, directories = restore.cluster, list_data_dirs_to_store(restore)
-    current_paths = {new_name: name.partition(":")[2] for name, new_name in restore.moved_dirs.items()}
+    current_paths = {new_name: CopyId(name).path for name, new_name in restore.moved_dirs.items()}
     try:
         check_any_store_accepts_objects(cluster)
         sizes = [

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tasks.base.config.cluster import Host
+from tasks.base.copy_id import CopyId
 from tasks.base.messages import NO_CLUSTER, Command, Message
 from tasks.base.output.progress import emit
 from tasks.data.cluster.data_dir_reader import DataDirCopy, DataDirReader
@@ -49,7 +50,7 @@ from tasks.machines.timelines.previous_copies import (
     UnreadCopy,
     UnreadReason,
 )
-from tasks.machines.timelines.record import Timeline, timeline_start_time
+from tasks.machines.timelines.record import Timeline, TimelineSource, timeline_start_time
 from tasks.operations.restore.last_writes import LogPosition, TailObstacle, list_logged_writes
 
 PREVIOUS_DATA_REASON = "before a restore"
@@ -62,9 +63,9 @@ class PreviousDataDir(NamedTuple):
     path: str
 
     @property
-    def name(self) -> str:
+    def name(self) -> CopyId:
         """``HOST:PATH``."""
-        return f"{self.host}:{self.path}"
+        return CopyId.of_directory(self.host, self.path)
 
 
 @dataclass(frozen=True)
@@ -107,7 +108,8 @@ class _ReadMember(NamedTuple):
 def describe_interrupted_replacement(state: ClusterState, directories: Sequence[PreviousDataDir]) -> Replacement:
     """Describe the restore of the current timeline, which has not stored these directories. Pure."""
     timeline = state.find_timeline(state.current_timeline_number)
-    source = RestoredState(timeline.source.name, timeline.source.revision) if timeline else RestoredState("", 0)
+    origin = timeline.source if timeline else TimelineSource("empty")
+    source = RestoredState(CopyId(origin.name), origin.revision)
     noted_hosts = {directory.host for directory in directories}
     unread = [UnreadCopy(directory.name, "not-read") for directory in directories]
     other_names = [host.name for host in state.cluster.hosts if host.name not in noted_hosts]

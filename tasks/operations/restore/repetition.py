@@ -7,6 +7,7 @@ since, nor report success while the cluster has other data than was requested.
 from dataclasses import replace
 
 from tasks.base.config.cluster import Cluster
+from tasks.base.copy_id import CopyId
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.next_steps import NextStep, run_step
 from tasks.base.output.progress import emit
@@ -74,11 +75,11 @@ def _is_created_as_requested(state: ClusterState, timeline: Timeline, owner: Clu
 
 def _is_id_of(selector: str, source: TimelineSource) -> bool:
     """Whether an id, its end or its start, perhaps with ``@REVISION``, name this data."""
-    name, _, revision = selector.partition("@")
-    snapshot_id, _, rebuilt_revision = source.name.partition("@")
+    named, restored = CopyId(selector), CopyId(source.name)
     if source.kind != "snapshot" or source.has_logged_writes:
         return False
-    return is_name_of_snapshot(name, snapshot_id) and revision in (rebuilt_revision, str(source.revision))
+    has_revision = named.revision_text in (restored.revision_text, str(source.revision))
+    return has_revision and is_name_of_snapshot(named.snapshot_id, restored.snapshot_id)
 
 
 def check_repeated_id(state: ClusterState, choice: SnapshotChoice, command: Command) -> None:
@@ -153,7 +154,7 @@ def find_timeline_restored_from(state: ClusterState, source: RestoreSource) -> T
     if timeline is None:
         return None
     # The revision counts, too: a cron job writes each snapshot to the same file.
-    name = to_printable_text(source.name.removeprefix("file:"))
+    name = to_printable_text(source.name.in_timeline)
     restored = (timeline.source.name, timeline.source.revision, timeline.source.has_logged_writes)
     return timeline if restored == (name, source.revision, bool(source.applied_logs)) else None
 

@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from tasks.base.copy_id import CopyId
 from tasks.base.messages import Message, Options
 from tasks.base.output.progress import emit
 from tasks.base.output.units import plural
@@ -64,7 +65,7 @@ def select_restore_source(
     if _is_snapshot_file(Path(choice.data_dir)):
         choice = replace(choice, data_dir="", file=choice.data_dir)
     if choice.data_dir:
-        return _fetch_named_data_dir(state, choice.data_dir, scratch)
+        return _fetch_named_data_dir(state, CopyId(choice.data_dir), scratch)
     if choice.is_explicit:
         has_data = any(member.data or member.etcd for member in state.observed.hosts)
         return fetch_source(cluster, replace(choice, is_data_lost=not has_data), accept, scratch, uuid)
@@ -231,7 +232,7 @@ def _add_last_writes(
     position = replace(data, revision=max(data.revision, source.revision))
     later_copy = find_later_copy(position, copies)
     obstacle = TailObstacle("later-data", later_copy.name) if later_copy else None
-    if source.has_stored_changes:  # they do not show which entries they are from
+    if source.name.revision_text:  # they do not show which entries they are from
         obstacle, tails = TailObstacle("later-data", source.name), [tail for tail in tails if tail.applied_index]
     source, logged = apply_last_writes(survey.state.cluster, source, tails, obstacle, survey.reader.scratch)
     read_dirs = tuple(filter(None, survey.copies.read_dirs.values()))
@@ -239,7 +240,7 @@ def _add_last_writes(
     return replace(source, others=others)
 
 
-def _fetch_named_data_dir(state: ClusterState, location: str, scratch: Path) -> RestoreSource:
+def _fetch_named_data_dir(state: ClusterState, location: CopyId, scratch: Path) -> RestoreSource:
     """Fetch the data of ``--from-data-dir``. A member that runs on it is asked for a snapshot, since it may write."""
     members = read_running_members(state.cluster, state, state.views)
     reader = DataDirReader(state.cluster, state.facts, scratch)

@@ -7,11 +7,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tasks.base.config.cluster import Cluster
+from tasks.base.copy_id import CopyId
 from tasks.data.cluster.data_dir_reader import DataDirCopy
 from tasks.data.snapshots.capture.tasks import SavedSnapshot
 from tasks.data.snapshots.catalog import Catalog, UnusableNewerData
 from tasks.data.snapshots.database.contents import DatabaseContents
-from tasks.data.snapshots.format.manifest import ManifestMember, is_snapshot_id
+from tasks.data.snapshots.format.manifest import ManifestMember
 from tasks.machines.timelines.previous_copies import DataComparison, LoggedWrites, UnreadCopy
 
 
@@ -52,7 +53,6 @@ class RestoreSource:
     """The data to restore.
 
     Args:
-        name: The name of its snapshot; ``HOST:PATH`` or a path for a member's data; ``file:NAME`` for a file.
         path: The database, with the last writes of a member's log if they are restored. ``bytes``, ``sha256`` and
             ``contents`` are those of this file.
         has_checksum: Whether the file ends with etcd's own checksum, which was verified.
@@ -68,7 +68,7 @@ class RestoreSource:
         unstored: A member's data as it was read, which the restore stores; None for a snapshot or a file.
     """
 
-    name: str
+    name: CopyId
     path: Path
     bytes: int
     sha256: str
@@ -91,24 +91,9 @@ class RestoreSource:
         """Name of the host whose member or directory it was read from; empty if it is from elsewhere."""
         if isinstance(self.unstored, DataDirCopy):
             return self.unstored.data.host
-        return self.name.partition(":")[0] if self.unstored else ""
-
-    @property
-    def is_file(self) -> bool:
-        """Whether it is a file that the operator has named, and not from a store or a member."""
-        return self.name.startswith("file:")
-
-    @property
-    def is_stored(self) -> bool:
-        """Whether it is from a store."""
-        return is_snapshot_id(self.name.partition("@")[0])
+        return self.name.host if self.unstored else ""
 
     @property
     def applied_logs(self) -> list[LoggedWrites]:
         """The writes from members' logs that it has beyond ``revision``."""
         return [writes for writes in self.others.logged or () if writes.obstacle is None]
-
-    @property
-    def has_stored_changes(self) -> bool:
-        """Whether it is a snapshot that was rebuilt as of another revision."""
-        return self.is_stored and "@" in self.name

@@ -37,9 +37,9 @@ def describe_restored_data(restore: Restore, age: str = "") -> str:
         age: Words that follow the time.
     """
     source = restore.data.source
-    text = "a file dated" if source.is_file else "the state of"
+    text = "a file dated" if source.name.kind == "file" else "the state of"
     text += f" {format_time(source.taken_at)}{age}"
-    if source.is_stored and source.applied_logs:
+    if source.name.kind == "snapshot" and source.applied_logs:
         text += ", with the later writes in a member's log"
     if source.cluster not in ("", restore.cluster.name):
         text += f", from the cluster {source.cluster}"

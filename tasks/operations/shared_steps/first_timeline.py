@@ -8,8 +8,9 @@ from datetime import UTC, datetime
 from typing import NamedTuple
 
 from tasks.base.config.cluster import Host
+from tasks.base.copy_id import CopyId
 from tasks.base.messages import Message
-from tasks.data.cluster.state import UNMANAGED_TIMELINE, ClusterState, from_data_dir_args
+from tasks.data.cluster.state import UNMANAGED_TIMELINE, ClusterState
 from tasks.errors import Refused, raise_if_errors
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.hosts.kinds import get_host_kind
@@ -219,7 +220,7 @@ def _check_no_later_data(state: ClusterState, facts: HostFacts, path: str, timel
             directory.log and not directory.replaced and get_data_dir_timeline(directory) in (None, timeline)
         )
         if may_be_current and write_times[directory.path] > write_times[path]:
-            restore = state.restore_command(*from_data_dir_args(facts.host, directory.path))
+            restore = state.restore_command("--from-data-dir", CopyId.of_directory(facts.host, directory.path))
             raise Refused(
                 f"{directory.path} was written after {path}, so it is unknown which of them has the current data",
                 host=facts.host,

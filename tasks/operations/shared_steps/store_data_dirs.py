@@ -3,6 +3,7 @@
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
 
+from tasks.base.copy_id import CopyId
 from tasks.base.messages import Message, Options, Wording
 from tasks.base.output.progress import emit
 from tasks.base.overrides import Override
@@ -71,7 +72,7 @@ def _store_data_dir(
     stays_on_host: bool,
 ) -> StoredDataDir:
     cluster = state.cluster
-    location = f"{host_name}:{path}"
+    location = CopyId.of_directory(host_name, path)
     try:
         with local_scratch_directory() as scratch_dir:
             reader = DataDirReader(cluster, state.facts, scratch_dir, f"data that is no longer in use, from {location}")

@@ -8,6 +8,7 @@ from functools import partial
 from typing import NamedTuple
 
 from tasks.base.config.cluster import Cluster
+from tasks.base.copy_id import CopyId
 from tasks.base.messages import Command, Message, Options, Wording
 from tasks.base.output.keys import format_key
 from tasks.base.output.progress import emit
@@ -221,7 +222,7 @@ def _choose_snapshot_revision(snapshot: Keyspace, namespace: DeletedNamespace, c
     tracer.add_versions(versions)
     revisions = [snapshot.revision, *(deletion.first for deletion in find_deletions(versions, namespace.registry)[:1])]
     for origin in filter(None, tracer.find_origins([(namespace.key, revision) for revision in revisions])):
-        before = replace(snapshot, name=f"{snapshot.name}@{origin.first - 1}", revision=origin.first - 1)
+        before = replace(snapshot, name=CopyId(snapshot.name).at_revision(origin.first - 1), revision=origin.first - 1)
         with suppress(TransientHostError):  # the snapshot's history starts later
             before.read_key(namespace.key)
             return before

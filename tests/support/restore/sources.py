@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from tasks.base.config.cluster import Cluster
+from tasks.base.copy_id import CopyId
 from tasks.data.snapshots.database.bolt_file import BoltEditor
 from tasks.data.snapshots.database.contents import DatabaseContents, append_checksum
 from tasks.data.snapshots.stores.directory import DirectoryStore
@@ -33,7 +34,9 @@ def make_cluster(count: int = 3) -> Cluster:
 
 def make_source(name: str = SNAPSHOT, **changes: Any) -> RestoreSource:
     """Return a small snapshot, with 20 keys at revision 100."""
-    return replace(RestoreSource(name, Path("snapshot.db"), 20512, "a" * 64, True, 100, CONTENTS, 1.0), **changes)
+    return replace(
+        RestoreSource(CopyId(name), Path("snapshot.db"), 20512, "a" * 64, True, 100, CONTENTS, 1.0), **changes
+    )
 
 
 def make_restored_data(

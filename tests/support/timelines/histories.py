@@ -9,6 +9,7 @@ from itertools import count
 from typing import Any, NamedTuple
 
 from tasks.base.config.snapshots import RetentionSettings
+from tasks.base.copy_id import CopyId
 from tasks.base.run import Run
 from tasks.data.copies.data_copy import DataCopy
 from tasks.data.copies.host_copies import RunningMembers
@@ -118,7 +119,7 @@ class TimelineHistory:
         """Compare the cluster with the store as check-cluster does; returns what it lacks."""
         self.now += timedelta(minutes=1)
         cluster_id, revision, time = self.data.cluster_id, self.revision, self.now.timestamp()
-        copy = DataCopy("a", "member", cluster_id, 0, revision, time, cluster_revision=revision, host="a")
+        copy = DataCopy(CopyId("a"), "member", cluster_id, 0, revision, time, cluster_revision=revision, host="a")
         status = MemberStatus("a", "", "1", "1", cluster_id, "3.7.4", 1, 1, None, 1, 1, 1, False, revision, ())
         with self._survey(_ModelMembers(statuses={"a": status}, copies={"a": copy}, history=self)) as survey:
             return compare_serving_cluster(survey).missing

@@ -13,6 +13,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from paramiko import AuthenticationException
 
 from tasks.base.config.ssh_public_key import SshPublicKey
+from tasks.base.copy_id import CopyId
 from tasks.base.findings import Finding
 from tasks.base.next_steps import NextStep
 from tasks.data.cluster.member_probe import Handshake, MemberProbe, ProcessProbe
@@ -174,10 +175,10 @@ def observe_certificates(expiries: dict[str, datetime], *outdated_programs: str)
 
 
 LONG_AGO = datetime(2020, 1, 1, tzinfo=UTC)
-SERVED = DataCopy("etcd-01:/var/lib/etcd", "member", "c", 1, 5, 0.0, cluster_revision=5, host="etcd-01")
+SERVED = DataCopy(CopyId("etcd-01:/var/lib/etcd"), "member", "c", 1, 5, 0.0, cluster_revision=5, host="etcd-01")
 ROOT_OWNS_FILES = {"owner": "etcd", "file_owners": ("etcd", "root")}
 MOVED_ENTRIES = tuple(replace(entry, peer_urls=(f"https://192.0.2.{n}:2380",)) for n, entry in enumerate(ENTRIES))
-HEAD = DataCopy("20261222T000000Z-6f3a9c1e", "backup", "c", 1, 9, 0.0)
+HEAD = DataCopy(CopyId("20261222T000000Z-6f3a9c1e"), "backup", "c", 1, 9, 0.0)
 EXAMPLES: dict[str, Evidence | Callable[[pytest.MonkeyPatch], Evidence]] = {
     "locked": observe("held, held, held", lock_owner="disaster-restore"),
     "programs-missing": with_state(
@@ -483,7 +484,7 @@ def test_members_that_serve_on_the_loopback_port_have_lost_no_quorum() -> None:
     assert "QUORUM LOST" not in diagnose(evidence).headline
 
 
-SURVIVOR = replace(SERVED, name="etcd-03:/var/lib/etcd", revision=12, cluster_revision=None, host=THIRD.name)
+SURVIVOR = replace(SERVED, name=CopyId("etcd-03:/var/lib/etcd"), revision=12, cluster_revision=None, host=THIRD.name)
 KEEP_SERVED = "--accept current-data --confirm prod-a"
 
 

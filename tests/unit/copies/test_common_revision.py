@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from tasks.base.copy_id import CopyId
 from tasks.data.copies.common_revision import (
     CommonRevision,
     infer_common_revision,
@@ -52,7 +53,7 @@ def test_hashes_show_the_last_common_revision(
 
 def test_a_member_that_is_behind_has_the_same_history_unless_its_hash_differs() -> None:
     writes = {"ahead": "abcdefg", "behind": "abc", "other": "abxy", "other, behind": "abx"}
-    copies = [DataCopy(name, "member", "c1", 1, len(letters), 0.0) for name, letters in writes.items()]
+    copies = [DataCopy(CopyId(name), "member", "c1", 1, len(letters), 0.0) for name, letters in writes.items()]
     groups = group_by_history(copies, {name: make_reader(letters) for name, letters in writes.items()})
     assert [[copy.name for copy in group] for group in groups] == [["ahead", "behind"], ["other", "other, behind"]]
 
@@ -62,7 +63,7 @@ ORIGIN = TimelineSource("snapshot", "origin", 1, 20)
 #: Timeline 2 was restored from the snapshot ``origin``.
 TIMELINES = {2: replace(CURRENT_TIMELINE, number=2, etcd_id="c2", source=ORIGIN, first_revision=1000)}
 COPIES = {
-    name: DataCopy(name, "backup", cluster_id, timeline, revision, time)
+    name: DataCopy(CopyId(name), "backup", cluster_id, timeline, revision, time)
     for time, (name, cluster_id, timeline, revision) in enumerate(
         [
             ("older", "c1", 1, 10),
@@ -118,8 +119,8 @@ def test_a_backup_lacks_the_writes_that_its_restore_has_added_from_a_log() -> No
 def test_a_member_has_the_data_of_a_backup_by_its_hash_or_else_by_the_inventory(
     writes: str, compacted: int, cluster_id: str, expected: bool
 ) -> None:
-    backup = DataCopy("backup", "backup", "c1", 1, 4, 1.0, hash=make_reader("abcd")(4))
-    copy = DataCopy("a:/data", "directory", cluster_id, 1, len(writes), 2.0)
+    backup = DataCopy(CopyId("backup"), "backup", "c1", 1, 4, 1.0, hash=make_reader("abcd")(4))
+    copy = DataCopy(CopyId("a:/data"), "directory", cluster_id, 1, len(writes), 2.0)
     inventory = build_inventory([backup, copy], (), 100.0)
     assert inventory.newest_backups == [backup]
     assert has_backup_data(copy, make_reader(writes, compacted), backup) == expected
@@ -138,8 +139,8 @@ def test_a_member_has_the_data_of_a_backup_by_its_hash_or_else_by_the_inventory(
 def test_a_copy_behind_a_snapshot_may_have_branched_off_unless_it_is_older(
     timeline: int, revision: int, time: float, *, expected: bool
 ) -> None:
-    snapshot = DataCopy("backup", "backup", "id", timeline=1, revision=25, time=100.0)
+    snapshot = DataCopy(CopyId("backup"), "backup", "id", timeline=1, revision=25, time=100.0)
     assert (
-        may_have_branched_off(DataCopy("etcd-01:/data", "directory", "id", timeline, revision, time), snapshot)
+        may_have_branched_off(DataCopy(CopyId("etcd-01:/data"), "directory", "id", timeline, revision, time), snapshot)
         == expected
     )

@@ -5,14 +5,17 @@ from typing import Any
 
 import pytest
 
+from tasks.base.copy_id import CopyId
 from tasks.data.copies.containment import Containment, Purpose, compare_copies, is_enough
 from tasks.data.copies.data_copy import DataCopy, Difference
 from tasks.machines.etcd.members import HashKV
 
 HASH = HashKV(20, -1, 7)
-BACKUP = DataCopy("b1", "backup", "c1", 1, 20, 100.0, hash=HASH, supersedable_since=100.0)
-MEMBER = DataCopy("etcd-01:/data", "member", "c1", 1, 30, 200.0, host="etcd-01", raft_index=50)
-OLD_DIRECTORY = DataCopy("etcd-01:/old", "directory", "c1", 1, 0, 100.0, supersedable_since=100.0, host="etcd-01")
+BACKUP = DataCopy(CopyId("b1"), "backup", "c1", 1, 20, 100.0, hash=HASH, supersedable_since=100.0)
+MEMBER = DataCopy(CopyId("etcd-01:/data"), "member", "c1", 1, 30, 200.0, host="etcd-01", raft_index=50)
+OLD_DIRECTORY = DataCopy(
+    CopyId("etcd-01:/old"), "directory", "c1", 1, 0, 100.0, supersedable_since=100.0, host="etcd-01"
+)
 
 
 def member(*hashes: HashKV, **changes: Any) -> DataCopy:
@@ -25,7 +28,7 @@ def backup(**changes: Any) -> DataCopy:
 
 def snapshot_of(source: str, **changes: Any) -> DataCopy:
     return replace(
-        DataCopy("s1", "snapshot", "c1", 1, 30, 150.0, source=source, taken_at=150.0, raft_index=50), **changes
+        DataCopy(CopyId("s1"), "snapshot", "c1", 1, 30, 150.0, source=source, taken_at=150.0, raft_index=50), **changes
     )
 
 
@@ -38,11 +41,11 @@ CASES = {
     "a hash from after a compaction": (member(HashKV(20, 10, 8)), BACKUP, Containment.PRESUMABLY_CONTAINS),
     "a hash that leaves out the stored changes": (
         member(HASH),
-        backup(name="b1@25", revision=25),
+        backup(name=CopyId("b1@25"), revision=25),
         Containment.PRESUMABLY_CONTAINS,
     ),
     "a snapshot with its changes": (
-        backup(name="b1@25", revision=25, hash=None, difference=Difference("hash")),
+        backup(name=CopyId("b1@25"), revision=25, hash=None, difference=Difference("hash")),
         backup(hash=None, difference=Difference("hash")),
         Containment.CONTAINS,
     ),

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from tasks.base.copy_id import CopyId
 from tasks.data.copies.data_copy import CopyKind, DataCopy, Difference
 from tasks.data.copies.inventory import Decision, build_inventory, explain_candidate, list_restore_decisions
 from tasks.data.copies.stored_copies import list_stored_copies
@@ -23,12 +24,12 @@ NOW = 100.0
 
 
 def stored_copy(name: str, revision: int, time: float, **changes: Any) -> DataCopy:
-    copy = DataCopy(name, "backup", "c1", 1, revision, time, cluster_revision=revision, supersedable_since=time)
+    copy = DataCopy(CopyId(name), "backup", "c1", 1, revision, time, cluster_revision=revision, supersedable_since=time)
     return replace(copy, **changes)
 
 
 def copy_on_host(name: str, revision: int, time: float, **changes: Any) -> DataCopy:
-    return replace(DataCopy(name, "directory", "c1", 1, revision, time), **changes)
+    return replace(DataCopy(CopyId(name), "directory", "c1", 1, revision, time), **changes)
 
 
 RESTORED: dict[str, Any] = {"cluster_id": "c2", "timeline": 2}
@@ -267,7 +268,7 @@ def test_a_restore_supersedes_all_earlier_copies_except_those_of_its_own_cluster
 
 @pytest.mark.parametrize("kind", get_args(CopyKind))
 def test_only_snapshots_count_as_stored(kind: CopyKind) -> None:
-    assert DataCopy("a", kind, "c1", 1, 27, 1).is_stored is (kind in ("backup", "snapshot"))
+    assert DataCopy(CopyId("a"), kind, "c1", 1, 27, 1).is_stored is (kind in ("backup", "snapshot"))
 
 
 def test_a_member_gets_the_timeline_of_the_backups_of_its_cluster() -> None:
@@ -284,7 +285,7 @@ def test_a_backup_from_a_machine_whose_clock_is_ahead_is_no_rollback() -> None:
     history = TimelineHistory()
     history.write(3)
     asked_at = history.now - timedelta(seconds=30)
-    member = DataCopy("a", "member", history.data.cluster_id, 0, 5, asked_at.timestamp(), cluster_revision=5)
+    member = DataCopy(CopyId("a"), "member", history.data.cluster_id, 0, 5, asked_at.timestamp(), cluster_revision=5)
     assert list_stored_copies([history.catalog]).take_inventory(asked_at, [member]).heads_missing_from("a") == ()
 
 

@@ -2,12 +2,13 @@
 
 import pytest
 
+from tasks.base.copy_id import CopyId
 from tasks.data.copies.data_copy import DataCopy
 from tasks.data.copies.missing_data import describe_missing_heads
 
-RESTORED_BY_HAND = DataCopy("current", "backup", "new-cluster", 1, 50, 0.0)
-OLDER = DataCopy("older", "backup", "old-cluster", 1, 20, 0.0)
-NEWER = DataCopy("newer", "backup", "other-cluster", 1, 80, 0.0)
+RESTORED_BY_HAND = DataCopy(CopyId("current"), "backup", "new-cluster", 1, 50, 0.0)
+OLDER = DataCopy(CopyId("older"), "backup", "old-cluster", 1, 20, 0.0)
+NEWER = DataCopy(CopyId("newer"), "backup", "other-cluster", 1, 80, 0.0)
 
 
 @pytest.mark.parametrize(

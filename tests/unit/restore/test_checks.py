@@ -9,6 +9,7 @@ import pytest
 
 from tasks.base.config.cluster import Cluster, RestoreHooks
 from tasks.base.config.secrets import SecretRef
+from tasks.base.copy_id import CopyId
 from tasks.base.messages import Command
 from tasks.data.cluster.state import ClusterState, build_cluster_state
 from tasks.data.copies.missing_data import ClusterComparison
@@ -340,7 +341,7 @@ OLD_MEMBER = ManifestMember(
 def make_file(*members: str, alarms: tuple[str, ...] = ()) -> RestoreSource:
     """A file has no cluster's name, only the ids and peer URLs of its members."""
     contents = DatabaseContents(100, 100, 0, 20, (), alarms, False, (), (), "3.6", 1, 1, members)
-    return replace(OWN_SNAPSHOT, name="file:a.db", cluster="", uuid="", contents=contents)
+    return replace(OWN_SNAPSHOT, name=CopyId("file:a.db"), cluster="", uuid="", contents=contents)
 
 
 def with_old_member(source: RestoreSource) -> RestoreSource:

@@ -6,6 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from flows.disaster_restore import plan_restore
+from tasks.base.copy_id import CopyId
 from tasks.data.cluster.data_dir_reader import DataDirCopy
 from tasks.data.cluster.member_status import find_unready_members, predict_unready_members
 from tasks.data.snapshots.capture.data_dir_copy import DataDirFile, DataDirListing
@@ -33,12 +34,12 @@ def make_survivor_restore(survivor: str) -> Restore:
     name, path = f"{SURVIVOR}:{facts.data_dir.path}", facts.data_dir.path
     if survivor == "deleted":
         facts = replace(facts, data_dir=replace(facts.data_dir, users=()))
-    listing = DataDirListing(name, SURVIVOR, f"{path}/member", (DataDirFile("snap/db", 1, "1"),))
+    listing = DataDirListing(CopyId(name), SURVIVOR, f"{path}/member", (DataDirFile("snap/db", 1, "1"),))
     unstored = Mock(DataDirCopy, data=listing) if survivor == "stopped" else Mock(SavedSnapshot)
     return replace(
         restore,
         state=replace(restore.state, facts={**restore.state.facts, SURVIVOR: facts}),
-        data=replace(restore.data, source=replace(restore.data.source, name=name, unstored=unstored)),
+        data=replace(restore.data, source=replace(restore.data.source, name=CopyId(name), unstored=unstored)),
     )
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from tasks.base.copy_id import CopyId
 from tasks.data.copies.data_copy import DataCopy
 from tasks.data.copies.latest import find_latest_stored_state, list_unusable_newer_data
 from tasks.data.copies.marks import make_continuation_mark
@@ -110,7 +111,7 @@ def test_a_member_that_stopped_among_unread_backups_needs_them(tmp_path: Path) -
     shortlist, complete = (read_catalog(store, "prod-a", TRUSTED, only_latest=flag) for flag in (True, False))
     # The others were reset, and passed its revision only five backups later.
     stopped_at, revision = history[9].finished + 60, history[15].revision_min
-    directory = DataCopy("etcd-03:/data", "directory", history[9].etcd_cluster_id, 0, revision, stopped_at)
+    directory = DataCopy(CopyId("etcd-03:/data"), "directory", history[9].etcd_cluster_id, 0, revision, stopped_at)
 
     def is_head(catalog: Catalog) -> bool:
         heads = list_stored_copies([catalog]).take_inventory(NOW, [directory]).heads

@@ -15,6 +15,7 @@ from typing import Annotated
 from pydantic import Field
 
 from tasks.base.config.cluster import Cluster, Host
+from tasks.base.copy_id import CopyId
 from tasks.base.messages import NO_CLUSTER, Command, Message
 from tasks.base.next_steps import run_step
 from tasks.base.output.progress import ProgressMeter
@@ -52,7 +53,7 @@ class DataDirFile:
 class DataDirListing:
     """The files of a data directory."""
 
-    where: str  # for messages: `etcd-02:/var/lib/etcd`, or a path on the worker
+    where: CopyId
     host: str  # name of the host; empty for the worker
     directory: str
     files: tuple[DataDirFile, ...]
@@ -102,7 +103,7 @@ def list_remote_data_dir(shell: Shell, directory: str) -> DataDirListing:
     output = shell.run(_build_listing_script(directory), timeout=60.0, check=False, what="checking the data directory")
     if output.code != 0:
         raise _unreadable_error(directory, last_error_line(output.stderr), host)
-    return _parse_listing(f"{host}:{directory}", host, output.text)
+    return _parse_listing(CopyId.of_directory(host, directory), host, output.text)
 
 
 def list_local_data_dir(directory: Path) -> DataDirListing:
@@ -113,7 +114,7 @@ def list_local_data_dir(directory: Path) -> DataDirListing:
         lines = [f"{path.stat().st_size}\t{path.stat().st_mtime}\t{path.relative_to(member_dir)}" for path in paths]
     except OSError as error:
         raise _unreadable_error(directory, error.strerror or error) from error
-    return _parse_listing(str(directory), "", "\n".join([str(member_dir), *lines]))
+    return _parse_listing(CopyId(directory), "", "\n".join([str(member_dir), *lines]))
 
 
 def _unreadable_error(directory: str | Path, reason: object, host: str | None = None) -> InputError:
@@ -124,7 +125,7 @@ def _unreadable_error(directory: str | Path, reason: object, host: str | None = 
     )
 
 
-def _parse_listing(where: str, host: str, text: str) -> DataDirListing:
+def _parse_listing(where: CopyId, host: str, text: str) -> DataDirListing:
     with translate_parse_errors(host or where, f"the list of files in {where}"):
         member_dir, *lines = text.splitlines()
         parts = [line.split("\t", 2) for line in lines if line]

@@ -6,6 +6,7 @@ from dataclasses import replace
 from datetime import datetime
 
 from tasks.base.config.times import parse_past_time
+from tasks.base.copy_id import CopyId
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.units import format_time, plural
 from tasks.data.snapshots.catalog.deleted import describe_lost_snapshots, is_newest_only_ignored, lost_snapshots_remedy
@@ -53,8 +54,8 @@ def find_named_snapshot(catalogs: Sequence[Catalog], selector: str, *, damaged: 
         target = parse_recovery_target(selector)
         base = replace(find_snapshot_for_target(catalogs, usable, target), recovery_target=target)
         return replace(base, previous_state_time=last_stored_time_before(catalogs, base, target))
-    name, _, revision = selector.partition("@")
-    entry = _find_by_id(catalogs, name, damaged=damaged)
+    name = CopyId(selector)
+    entry, revision = _find_by_id(catalogs, name.snapshot_id, damaged=damaged), name.revision_text
     return _select_revision(catalogs, entry, parse_recovery_target(f"revision {revision}")) if revision else entry
 
 

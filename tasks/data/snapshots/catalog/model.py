@@ -8,6 +8,7 @@ from functools import cached_property
 from itertools import groupby
 from typing import Literal
 
+from tasks.base.copy_id import CopyId
 from tasks.base.messages import Wording
 from tasks.data.snapshots.catalog.status import (
     DAMAGE_KINDS,
@@ -100,12 +101,12 @@ class CatalogEntry:
         return self.manifest.revision_min
 
     @property
-    def name(self) -> str:
+    def name(self) -> CopyId:
         """The name of the requested state: the id, with the revision if that is not the snapshot's own."""
         if self.recovery_target is None or not self.recovery_target.revision:
-            return self.id
+            return CopyId(self.id)
         is_own_state = self.recovery_target.is_latest and self.revision <= self.manifest.revision_min
-        return self.id if is_own_state else f"{self.id}@{self.revision}"
+        return CopyId(self.id) if is_own_state else CopyId(self.id).at_revision(self.revision)
 
     @property
     def kind(self) -> SnapshotKind:

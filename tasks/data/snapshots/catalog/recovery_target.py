@@ -176,7 +176,8 @@ def _check_revision_unambiguous(entries: Sequence[CatalogEntry], target: Recover
     ]
     if len(close) > 1:
         names = " or ".join(
-            f"{entry.id}@{target.revision} (of the etcd cluster that was backed up at {format_time(entry.as_of)})"
+            f"{entry.name.at_revision(target.revision)} "
+            f"(of the etcd cluster that was backed up at {format_time(entry.as_of)})"
             for entry in close
         )
         raise Refused(

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from tasks.base.config.ownership import is_trusted_user
+from tasks.base.copy_id import CopyId
 from tasks.base.local.durable import rename_durably, write_back_early
 from tasks.base.local.file_locks import try_lock
 from tasks.base.local.output_files import check_name_unused
@@ -69,7 +70,7 @@ class FetchedSnapshot:
     bytes: int
     sha256: str
     has_trailer: bool  # whether it ends with etcd's own SHA-256; false for a copy of `member/snap/db`
-    name: str  # the snapshot's id; `ID@REVISION` for a state other than its own
+    name: CopyId  # with a revision only for a state other than the snapshot's own
     # Details of that other state; None for the snapshot's own, also if nothing has changed since
     rebuilt: RebuiltState | None = None
 
@@ -103,13 +104,13 @@ def download_snapshot(
         ChangesUnreadable: Stored changes that the recovery target needs can't be read.
         Refused: The snapshot no longer contains the target revision.
     """
-    manifest = entry.manifest
+    manifest, own_name = entry.manifest, CopyId(entry.id)
     if entry.recovery_target:  # its checksum is known only afterwards
         if not (destination.is_file() and destination.stat().st_size % SECTOR_BYTES == CHECKSUM_TRAILER_BYTES):
             check_name_unused(destination, _OTHER_PATH_REMEDY)
     elif _is_already_fetched(destination, manifest.db_bytes, manifest.db_sha256, manifest.id):
         return FetchedSnapshot(
-            entry, destination, manifest.db_bytes, manifest.db_sha256, manifest.has_trailer, manifest.id
+            entry, destination, manifest.db_bytes, manifest.db_sha256, manifest.has_trailer, own_name
         )
     partial = _partial_path(destination)
     # An interrupted fetch has left it; it is overwritten.
@@ -130,7 +131,7 @@ def download_snapshot(
             return _decode_and_write(manifest, store, keys, write, stream, hashed=not entry.recovery_target)
 
         digest = VerifyingSnapshotReader(manifest, store, meter).read(write_database)
-        fetched = FetchedSnapshot(entry, destination, digest.bytes, digest.sha256, digest.has_trailer, manifest.id)
+        fetched = FetchedSnapshot(entry, destination, digest.bytes, digest.sha256, digest.has_trailer, own_name)
         with _translate_disk_errors(destination):
             file.flush()
             if entry.recovery_target:
@@ -170,7 +171,7 @@ def _rebuild_at_target(
         _check_database_digest(entry.manifest, digest)
     if target.is_latest and digest.sha256 == entry.manifest.db_sha256:
         return fetched
-    name = f"{entry.id}@{rebuilt.revision}"
+    name = entry.name.at_revision(rebuilt.revision)
     return FetchedSnapshot(entry, fetched.path, digest.bytes, digest.sha256, True, name, rebuilt)
 
 
@@ -186,7 +187,7 @@ def _read_segments(
         except StoreUnavailable:
             raise
         except (SnapshotError, StoreError) as error:
-            before = f"{entry.id}@{segment.after}" if segment.after > entry.manifest.revision_min else entry.id
+            before = entry.name.at_revision(segment.after) if segment.after > entry.manifest.revision_min else entry.id
             may_be_intact = type(error) is StoreError or isinstance(error, DecryptionError | ManifestError)
             remedy = (error.remedy if may_be_intact else None) or Message(
                 "use another store (", Options("--store"), ")"

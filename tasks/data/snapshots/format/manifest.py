@@ -20,6 +20,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field
 
+from tasks.base.copy_id import CopyId
 from tasks.errors import InputError, ManifestError
 from tasks.machines.etcd.members import AuthStatus, HashKV
 from tasks.machines.hosts.json_records import JsonRecordFormat
@@ -235,7 +236,7 @@ def shorten_snapshot_id(snapshot_id: str) -> str:
 
     Any other name, such as that of a file, is returned as it is.
     """
-    if not is_snapshot_id(snapshot_id.partition("@")[0]):
+    if not is_snapshot_id(CopyId(snapshot_id).snapshot_id):
         return snapshot_id
     return snapshot_id.partition("-")[2]
 
