@@ -44,6 +44,8 @@ class WaitingRun(ReportPart):
     """The name of its cluster, which `--confirm` has to repeat."""
     plan: list[str]
     """The lines of its plan."""
+    plan_id: str
+    """What approves this plan, as RUN: the run's id, with `/2` added when it asks for the second time, and so on."""
 
 
 class ApprovalReport(Report):
@@ -70,7 +72,8 @@ class ApprovalReport(Report):
                 yield CommandLine(Command("approve", run.id, cluster=self.cluster), "to see its plan")
                 continue
             yield Notes(run.plan)
-            yield CommandLine(Command("approve", run.id, "--confirm", run.confirm, cluster=self.cluster), "to approve")
+            approval = Command("approve", run.plan_id, "--confirm", run.confirm, cluster=self.cluster)
+            yield CommandLine(approval, "to approve")
             yield CommandLine(Command("approve", run.id, "--reject", cluster=self.cluster), "to reject")
 
 
@@ -85,17 +88,17 @@ def run_approve(cluster_name: str, run_id: str, confirm: str, reason: str, *, re
     """Show, approve or reject a plan that waits for approval.
 
     Without options, this only lists the cluster's waiting runs, or shows the plan of one. RUN is the id of a run, or
-    its start. The decision is recorded under your user name.
+    its start; if a run asks again, its second plan is RUN/2. The decision is recorded under your user name.
     """
     file_name = PurePath(cluster_name).stem if is_cluster_path(cluster_name) else cluster_name
     list_runs = Message("to list the waiting runs: ", Command("approve", cluster=cluster_name))
     if confirm and reject:
         raise InputError("--confirm and --reject exclude each other", remedy="leave one out")
-    if (confirm or reject) and not run_id:
+    if (confirm or reject) and not run_id.partition("/")[0]:
         raise InputError("name the run whose plan you have reviewed", state="nothing was changed", remedy=list_runs)
-    url = configure_prefect_client()
+    url, (id_start, _, plan_number) = configure_prefect_client(), run_id.partition("/")
     with translate_api_errors(url), get_client(sync_client=True) as client:
-        runs = [run for run in _read_waiting_runs(client, file_name) if str(run.id).startswith(run_id)]
+        runs = [run for run in _read_waiting_runs(client, file_name) if str(run.id).startswith(id_start)]
         if run_id and len(runs) != 1:
             problem = "several waiting runs have" if runs else "no waiting run has"
             raise InputError(f"{problem} the id {run_id!r}", state="nothing was changed", remedy=list_runs)
@@ -107,6 +110,12 @@ def run_approve(cluster_name: str, run_id: str, confirm: str, reason: str, *, re
             raise NotConfirmed(
                 f"the confirmation is {confirm!r}; expected the cluster's name, {expected!r}",
                 remedy=Command("approve", run_id, "--confirm", expected, cluster=cluster_name),
+            )
+        if confirm and plan_number != descriptions[0].plan_id.partition("/")[2]:
+            raise Refused(
+                "this run has asked again, so its plan may not be the one that you have reviewed",
+                state="nothing was approved",
+                remedy=Message("to see its plan: ", Command("approve", descriptions[0].id, cluster=cluster_name)),
             )
         if confirm or reject:
             _decide(client, runs[0], confirm, reason, list_runs)
@@ -129,8 +138,16 @@ def _describe_run(client: SyncPrefectClient, run: FlowRun) -> WaitingRun:
     if key := (details.run_input_keyset or {}).get("response"):
         for stored in client.filter_flow_run_input(run.id, key + PLAN_TEXT_SUFFIX, 1, set()):
             text = PlanText(*from_json(stored.value))
-    name = run.name.removeprefix(NOT_APPROVED_PREFIX)
-    return WaitingRun(id=str(run.id), name=name, until=details.pause_timeout, confirm=text.cluster, plan=text.lines)
+    states = client.read_flow_run_states(run.id)
+    count = sum(state.name == AWAITING_APPROVAL_STATE and state.timestamp <= run.state.timestamp for state in states)
+    return WaitingRun(
+        id=str(run.id),
+        name=run.name.removeprefix(NOT_APPROVED_PREFIX),
+        until=details.pause_timeout,
+        confirm=text.cluster,
+        plan=text.lines,
+        plan_id=f"{run.id}/{count}" if count > 1 else str(run.id),
+    )
 
 
 def _decide(client: SyncPrefectClient, run: FlowRun, confirm: str, reason: str, list_runs: Message) -> None:
