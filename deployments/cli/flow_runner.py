@@ -26,6 +26,7 @@ from tasks.errors import EtcdFlowsError, InputError
 lazy from flows.runtime.cluster_flow import DirectFlow
 lazy from flows.runtime.interruption import report_signal
 lazy from tasks.base.config.cluster import Cluster
+lazy from tasks.base.run import Run
 
 #: Seconds for Prefect's API to respond, before the run starts without it, and before its end is not recorded. A
 #: working server on a busy machine can take more than a second.
@@ -47,7 +48,8 @@ def run_flow_command(
         # Problems in the file are reported before any import that takes time.
         cluster = load_cluster(cluster_name).cluster
         with show_progress(verbose=verbose, quiet=as_json) as progress:
-            api = _find_responding_api(verbose)
+            known_api = find_prefect_api(os.environ, Path.cwd())
+            api = _find_responding_api(known_api, verbose)
             flow = _end_with_error_on_signals(import_flow(module_name), has_started)
             options = flow.options_class.from_parameters(parameters)
             if api:
@@ -56,7 +58,9 @@ def run_flow_command(
                     start.enter_context(report_if_slow("starting the run in Prefect", EARLY_PROGRESS_SECONDS))
                     report = _run_in_prefect(flow, cluster_name, parameters, api, on_start=start.close)
             else:
-                report = flow(cluster_name, options)
+                with Run() as run:
+                    run.has_service = bool(known_api and known_api.served)
+                    report = flow.run(cluster_name, options)
     except FlowFailed as failure:
         report = failure.report
     except EtcdFlowsError as error:
@@ -150,9 +154,8 @@ def _run_in_prefect(
     return outcomes[0]
 
 
-def _find_responding_api(verbose: bool) -> PrefectApi | None:
+def _find_responding_api(api: PrefectApi | None, verbose: bool) -> PrefectApi | None:
     """The API of a server that will show this run; None if there is none. If one was expected, print a message."""
-    api = find_prefect_api(os.environ, Path.cwd())
     if api is None:
         return None
     if api.served:

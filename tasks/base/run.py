@@ -172,6 +172,7 @@ class Run:
         cluster: Its cluster, once it has read a valid file; the receivers there get its messages.
         approval: Who has approved its plan, and why; empty if nobody was asked.
         has_incidents: Whether its faults open incidents, which only Prefect stores.
+        has_service: Whether Prefect's workers are known to run its cluster's flows, and so to report its faults.
         fault_since: When the watcher first saw the fault for which it has started this check.
         has_told_fault: Whether it has sent an event about a fault.
         was_interrupted: Whether a signal has ended its work; the operator is waiting for its error.
@@ -191,6 +192,7 @@ class Run:
     cluster: Cluster | None = None
     approval = ""
     has_incidents = False
+    has_service = False
     fault_since: datetime | None = None
     has_told_fault = False
     was_interrupted = False

@@ -4,8 +4,10 @@ from pathlib import Path
 
 import pytest
 
+from deployments.server.api import LocalPrefectServer
 from tasks.base.config.release import DEFAULT_ETCD_VERSION
 from tests.support.etcd.loopback import NAMES, run_loopback_cluster
+from tests.support.ports import free_port
 from tests.support.prefect.webhooks import Webhook
 
 pytestmark = pytest.mark.component
@@ -29,6 +31,13 @@ def test_a_rollback_is_announced_and_the_heartbeat_waits_until_that_has_arrived(
         assert not heartbeat.bodies
         oncall.is_down = lambda: False
         members.check_members()
+
+        # From a shell that lacks a secret of `serve`, a check finds no error, and does not speak for the service.
+        members.file.write_text(f"{members.file.read_text()}- {{name: chat, webhook: {{secret_url: env:CHAT}}}}\n")
+        server = LocalPrefectServer.from_environment(members.environment())
+        server.ensure_credentials()
+        server.url_file.write_text(f"http://127.0.0.1:{free_port()}/api")
+        assert "this command can't notify the receiver chat" in str(members.check_members())
     (message,) = oncall.bodies
     assert message["subject"] == "A restore of an etcd cluster is complete (demo, disaster-restore)"
     assert "3 writes" in message["body"]

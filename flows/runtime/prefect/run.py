@@ -82,7 +82,7 @@ class PrefectRun(Run, OverviewWriter):
         ui_url = get_current_settings().ui_url
         self.has_ui = bool(ui_url)
         self.url = format_ui_link(ui_url, f"runs/flow-run/{self.id}") if ui_url and flow_run.id else ""
-        self._deployed_cluster = deployed_cluster
+        self._deployed_cluster, self.has_service = deployed_cluster, deployed_cluster is not None
         # prefect.runtime.deployment would be wrong: in a subflow, that is the deployment of the caller.
         context = FlowRunContext.get()
         if context and context.flow_run and context.flow_run.deployment_id:

@@ -42,6 +42,10 @@ def receiver_finding(cluster: Cluster, receiver: AlertReceiver, waiting: Sequenc
     try:
         check_receiver_secrets(receiver)
     except InputError as error:
+        run = current_run()
+        if not run.deployed and (run.has_service or cluster.monitoring_host):  # these notify, with their own secrets
+            text = Message(f"this command can't notify the receiver {receiver.name}: ", error.message)
+            return Finding.warning(text, error.remedy or "correct that secret")
         text = Message(f"the receiver {receiver.name} can't be notified: ", error.message)
         return Finding.error(text, error.remedy or "correct that secret")
     for message in waiting:
