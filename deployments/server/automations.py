@@ -23,7 +23,7 @@ from flows.runtime.prefect.schedules import SKIPPED_STATE
 from flows.runtime.prefect.suspend import NOT_APPROVED_PREFIX, REJECTED_STATE
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import NO_CLUSTER, Command
-from tasks.base.output.incidents import REMINDER_INTERVAL
+from tasks.base.output.incidents import REMINDER_INTERVAL, Notification
 from tasks.base.output.units import format_duration
 from tasks.data.snapshots.backup_age import max_backup_age_for_cron
 
@@ -72,6 +72,18 @@ class AutomationSpec:
     about_cluster: str = ""
     cluster: str = ""
     pool: str = ""
+
+    def to_notification(self) -> Notification:
+        """Return its message for receivers; the texts are still templates."""
+        about = f" ({self.about})" if self.about else ""
+        return Notification(
+            subject=self.subject + about,
+            body=self.body,
+            cluster=self.about_cluster,
+            severity="critical" if self.is_critical else "warning",
+            status="resolved" if self.ends else "open",
+            id=(self.ends or self.subject) + about,
+        )
 
 
 def _build_trigger(
@@ -262,12 +274,13 @@ HEARTBEAT_TIMEOUT = timedelta(minutes=15)
 _STARTING_STATES = ("Pending", "Submitting", "InfrastructurePending")
 
 
-#: Prefect ends such a run before our code could send an event, as when `deploy` and a worker have different versions.
+#: Prefect fails such a run before it counts as started, so our code sends no event; as when `deploy` and a worker have
+#: different versions. A run that can't start for another reason crashes.
 _INVALID_PARAMETERS_AUTOMATION = AutomationSpec(
     f"{AUTOMATION_PREFIX}parameters refused",
     _build_trigger(
         {"prefect.flow-run.Failed"},
-        {**_RUNS, "prefect.state-message": "Validation of flow parameters failed*"},
+        {**_RUNS, "prefect.run-count": "0"},
         [_DEPLOYMENT_TAG_LABELS, select_tags("auto-scheduled")],
         quiet=REMINDER_INTERVAL,
         for_each=["related:deployment:prefect.resource.id"],

@@ -197,15 +197,12 @@ def _build_action(block: UUID, subject: str, body: str) -> SendNotification:
 def _build_receiver_action(
     audience: Audience, spec: AutomationSpec, body: str, severity: Severity
 ) -> SendNotification | CallWebhook:
-    about = f" ({spec.about})" if spec.about else ""
-    subject, incident_id = spec.subject + about, (spec.ends or spec.subject) + about
+    message = spec.to_notification().model_copy(update={"body": body, "severity": severity})
+    subject, block = message.subject, audience.blocks[0]
     if audience.style == "json":
-        status = "resolved" if spec.ends else "open"
-        fields = {"subject": subject, "body": body, "cluster": spec.about_cluster, "severity": severity}
-        return _build_json_action(audience.blocks[0], {**fields, "status": status, "id": incident_id})
-    block = audience.blocks[0]
+        return _build_json_action(block, message.model_dump(exclude={"is_announcement"}))
     if audience.style in ("pagerduty", "opsgenie"):
-        subject, block = incident_id, audience.blocks[-1 if spec.ends else 0 if severity == "critical" else -2]
+        subject, block = message.id, audience.blocks[-1 if spec.ends else 0 if severity == "critical" else -2]
     if audience.style == "slack":  # Slack would read <!channel> and links in what a host has reported
         escape = "replace('&', '&amp;') | replace('<', '&lt;') | replace('>', '&gt;')"
         body = f"{{% filter {escape} %}}*{subject}*\n{body}{{% endfilter %}}"
@@ -241,6 +238,12 @@ def _collect_blocks(audiences: Iterable[Audience]) -> set[UUID]:
     return {block for audience in audiences for block in audience.blocks}
 
 
+def name_audience(receiver: AlertReceiver, pool: str) -> str:
+    """Return the start of the names of a receiver's blocks. Another pool may have other secrets for its references."""
+    digest = hashlib.sha256(f"{pool} {receiver.model_dump()}".encode()).hexdigest()[:8]
+    return f"etcd-flows-{receiver.name}-{digest}".lower().replace("_", "-").replace(".", "-")
+
+
 def _update_audiences(
     client: SyncPrefectClient,
     previous: Iterable[Audience],
@@ -260,9 +263,7 @@ def _update_audiences(
         for receiver in list_notified_receivers(cluster):
             files_by_receiver.setdefault(receiver, []).append(file)
     for receiver, files in files_by_receiver.items():
-        # The workers of another pool may have other secrets under the same references.
-        digest = hashlib.sha256(f"{pool} {receiver.model_dump()}".encode()).hexdigest()[:8]
-        name = f"etcd-flows-{receiver.name}-{digest}".lower().replace("_", "-").replace(".", "-")
+        name = name_audience(receiver, pool)
         try:
             style, blocks = build_receiver_blocks(receiver)
         except InputError as error:  # no reason to leave a cluster without backups

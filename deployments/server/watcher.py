@@ -8,7 +8,7 @@ messages that receivers have not accepted.
 import logging
 import os
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -23,6 +23,7 @@ from prefect.client.schemas.filters import FlowRunFilter
 from prefect.exceptions import PrefectException
 from prefect.types import KeyValueLabels
 
+from deployments.server.refused_messages import RefusedMessages
 from deployments.server.registered import RegisteredDeployment, read_registered_deployments
 from deployments.server.specs import DEFAULT_QUEUE
 from flows.declarations.clusters import CheckCluster
@@ -139,11 +140,14 @@ class Watcher:
     _threads: ThreadPoolExecutor = field(default_factory=lambda: ThreadPoolExecutor(_PARALLEL_PROBES, "probe"))
     _senders: ThreadPoolExecutor = field(default_factory=lambda: ThreadPoolExecutor(_PARALLEL_PROBES, "sender"))
 
+    def __post_init__(self) -> None:
+        self._refused_messages = RefusedMessages(self.client, self.pool)
+
     def run_round(self) -> None:
         """Probe each cluster whose last probe has ended, and start the checks that are due."""
         deployments = read_registered_deployments(self.client, flow_name=CheckCluster.flow.name).values()
         loaded = list(self._load_clusters(deployments))
-        self._start_deliveries(cluster for _, cluster in loaded if cluster.receivers)
+        self._start_deliveries({item.cluster_name: cluster for item, cluster in loaded if cluster.receivers})
         watched = [(deployment, cluster) for deployment, cluster in loaded if _is_check_on(deployment)]
         if self._is_first_round:
             self._states = {deployment.cluster_name: WatchedState(since=time.monotonic()) for deployment, _ in watched}
@@ -168,10 +172,14 @@ class Watcher:
             if deployment.cluster_name in self._states:
                 self._start_check_if_due(deployment, cluster, has_incident=cluster.name in with_incidents)
 
-    def _start_deliveries(self, clusters: Iterable[Cluster]) -> None:
+    def _start_deliveries(self, clusters: Mapping[str, Cluster]) -> None:
         """An error of one is ignored: its messages stay, and the next round tries again."""
+        try:
+            self._refused_messages.queue_new(clusters)
+        except Exception as error:  # noqa: BLE001 - the clusters have to stay watched
+            _logger.warning("the server's refused messages can't be read (%s); trying again", type(error).__name__)
         with_messages = list_clusters_with_messages(self.client)
-        for cluster in clusters:
+        for cluster in clusters.values():
             if cluster.name not in self._deliveries or self._deliveries[cluster.name].done():
                 self._deliveries[cluster.name] = self._senders.submit(
                     _deliver_waiting_messages, cluster, has_shared=cluster.name in with_messages

@@ -20,6 +20,7 @@ from flows.runtime.prefect.crashes import LOST_WORKER_MESSAGE
 from flows.runtime.prefect.suspend import AWAITING_APPROVAL_STATE, NOT_APPROVED_PREFIX
 from tasks.base.output.events import INCIDENT_KINDS
 from tests.lab.system import wait_until
+from tests.support.etcd.loopback import CLI
 from tests.support.prefect.server import PrefectServer
 from tests.support.prefect.webhooks import SAVE_BLOCK, Webhook
 
@@ -91,9 +92,12 @@ class OnCall:
     server: PrefectServer
     webhook: Webhook
 
+    @property
+    def environ(self) -> dict[str, str]:
+        return {**os.environ, "PREFECT_HOME": str(self.server.home / "client"), "PREFECT_API_URL": self.server.url}
+
     def python(self, script: str, *words: str) -> None:
-        environ = {**os.environ, "PREFECT_HOME": str(self.server.home / "client"), "PREFECT_API_URL": self.server.url}
-        subprocess.run([sys.executable, "-c", script, *words], env=environ, check=True, timeout=120)
+        subprocess.run([sys.executable, "-c", script, *words], env=self.environ, check=True, timeout=120)
 
     def post(self, path: str, **body: Any) -> Any:
         return httpx.post(f"{self.server.url}{path}", json=body, timeout=60).raise_for_status().json()
@@ -239,14 +243,31 @@ def test_the_timeout_of_an_approval_is_told_when_it_is_over(on_call: OnCall) -> 
         wait_until("it is refused", lambda: on_call.list_runs(deployment_id)[0]["state_name"] == "Refused", 30)
 
 
+def test_the_command_for_one_plan_does_not_approve_the_next(on_call: OnCall) -> None:
+    def waiting(plan: str) -> dict[str, Any]:
+        details = {"pause_reschedule": True, "pause_key": plan}
+        return {"type": "PAUSED", "name": AWAITING_APPROVAL_STATE, "message": plan, "state_details": details}
+
+    def approve(*words: str) -> subprocess.CompletedProcess[str]:
+        command = [*CLI, "approve", "nu", *words]
+        return subprocess.run(command, env=on_call.environ, capture_output=True, text=True, check=False, timeout=120)
+
+    deployment_id, running = on_call.deploy("disaster-restore", "nu"), {"type": "RUNNING"}
+    run_id = on_call.start_run(deployment_id, running, waiting("undo 3 writes"), running, waiting("undo 506 writes"))
+    assert "has asked again" in approve(run_id, "--confirm", "nu").stderr
+    assert f"approve nu {run_id}/2 --confirm nu" in approve(run_id).stdout
+    assert "is approved" in approve(f"{run_id}/2", "--confirm", "nu").stdout
+
+
 def test_parameters_that_a_worker_refuses_are_told_once(on_call: OnCall) -> None:
     deployment_id = on_call.deploy("snapshot-backup", "zeta")
-    message = "Validation of flow parameters failed with error: kind"
     with takes(0):
-        for text in ("another error", message, message):
-            on_call.start_run(deployment_id, {"type": "FAILED", "message": text})
+        on_call.start_run(deployment_id, {"type": "RUNNING"}, {"type": "FAILED", "message": "our own error"})
+        for _ in range(2):
+            on_call.start_run(deployment_id, {"type": "PENDING"}, {"type": "FAILED", "message": "a wrong kind"})
         time.sleep(5)
         on_call.wait_for("zeta: snapshot-backup could not start", 1)
+        on_call.wait_for("could not start: a wrong kind", 1)
 
 
 def test_a_recorder_gets_successors_until_one_starts_unless_it_was_superseded(on_call: OnCall) -> None:

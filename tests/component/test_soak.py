@@ -107,9 +107,10 @@ def test_each_fault_heals_or_is_told_and_the_backups_stay_exact(etcd_release_dir
                 collect(fault.name, judge_heartbeat(site, fault, cluster, is_due=False))
             collect(fault.name, judge.wait_for_recorders(site))
             episodes.append(Episode(fault, cluster, began, healed=time.time()))
+            # First, since only a check ends what the check during the fault has found.
+            collect(fault.name, judge_heartbeat(site, fault, cluster, is_due=True))
             collect(fault.name, judge.judge_messages(site, episodes[-1]))
             collect(fault.name, judge.judge_flaky_receiver(site))
-            collect(fault.name, judge_heartbeat(site, fault, cluster, is_due=True))
             collect(fault.name, compare_moments(site, episodes, rng))
             collect(fault.name, judge.find_unrecorded_moments(site, episodes[-1]))
             for message in site.list_notifications(began):

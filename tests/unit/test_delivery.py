@@ -74,6 +74,38 @@ def test_a_refused_message_arrives_later_in_order_and_holds_up_no_other_receiver
     assert not site.heartbeat.bodies
 
 
+def test_a_text_that_is_always_refused_is_left_out_and_holds_up_nothing(site: Site) -> None:
+    site.chat.refused_word = "DROP TABLE"
+    fault = Notification(subject="fault", body="DROP TABLE", cluster="prod-a", severity="warning", status="open", id="")
+    queue_notification(LocalQueue(site.cluster), site.cluster, fault)
+    site.queue("end", severity="warning")
+    assert site.deliver() == ["HTTP status 400", ""]
+    assert site.deliver() == []
+    assert list_subjects(site.chat) == ["fault", "end"]
+    assert "has refused the text" in site.chat.bodies[0]["body"]
+
+
+def test_a_receiver_that_refuses_each_text_loses_none(site: Site) -> None:
+    site.chat.refused_word = ""
+    site.queue("fault", "end", severity="warning")
+    assert site.deliver() == site.deliver() == ["HTTP status 400", ""]
+    site.chat.refused_word = "\0"
+    assert site.deliver() == []
+    assert [(message["subject"], message["body"]) for message in site.chat.bodies] == [("fault", ""), ("end", "")]
+
+
+def test_a_sender_that_was_overtaken_brings_no_message_back(site: Site) -> None:
+    site.queue("fault", severity="warning")
+    queue = LocalQueue(site.cluster)
+
+    def refuse_after_another_has_sent() -> bool:
+        queue.remove(queue.read()[0])
+        return True
+
+    site.chat.is_down = refuse_after_another_has_sent
+    assert site.deliver() == []
+
+
 def test_senders_in_parallel_send_each_message_once(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(delivery, "RETRY_SECONDS", 0.01)
     subjects = [str(number) for number in range(8)]
@@ -104,6 +136,14 @@ def test_the_check_reports_a_receiver_that_keeps_refusing_or_lacks_its_secret(si
     assert "HTTP status 503" in str(receiver_finding(site.cluster, receiver, [overdue]).text)
     slack = SlackSettings.model_construct(url=SecretRef("env", "NO_SUCH_URL"), channel="#etcd")
     assert receiver_finding(site.cluster, receiver.replace(slack=slack), []).level == "error"
+
+
+@pytest.mark.parametrize(("is_worker", "level"), [(False, "warning"), (True, "error")])
+def test_a_command_needs_no_secret_of_the_service(site: Site, level: str, *, is_worker: bool) -> None:
+    slack = SlackSettings.model_construct(url=SecretRef("env", "NO_SUCH_URL"), channel="#etcd")
+    with Run() as run:
+        run.has_service, run.deployed = True, is_worker
+        assert receiver_finding(site.cluster, site.cluster.receivers[0].replace(slack=slack), []).level == level
 
 
 @pytest.mark.parametrize("has_state_dir", [True, False])

@@ -24,7 +24,7 @@ from tasks.base.local.state_dir import make_private_dir, write_file_atomically
 from tasks.base.output.incidents import Notification, QueuedMessage, Severity
 from tasks.base.polling import poll_for
 from tasks.errors import EtcdFlowsError
-lazy from tasks.base.notifications.sending import send_notification
+lazy from tasks.base.notifications.sending import ContentRefused, send_notification
 
 #: Seconds between two attempts of a run that waits for a receiver.
 RETRY_SECONDS = 5.0
@@ -86,13 +86,21 @@ def list_notified_receivers(cluster: Cluster) -> list[AlertReceiver]:
     return [receiver for receiver in cluster.receivers if not receiver.heartbeat]
 
 
-def queue_notification(queue: MessageQueue, cluster: Cluster, notification: Notification) -> None:
-    """Queue a message for each receiver whose severity it has; an announcement, for all."""
+def list_addressees(cluster: Cluster, notification: Notification) -> list[AlertReceiver]:
+    """Return the receivers whose severity a message has; for an announcement, all."""
     rank = get_args(Severity).index
-    for receiver in list_notified_receivers(cluster):
-        if notification.is_announcement or rank(notification.severity) >= rank(receiver.severity):
-            key, now = uuid.uuid4().hex, datetime.now(UTC)
-            queue.put(QueuedMessage(key=key, receiver=receiver.name, queued=now, notification=notification))
+    return [
+        receiver
+        for receiver in list_notified_receivers(cluster)
+        if notification.is_announcement or rank(notification.severity) >= rank(receiver.severity)
+    ]
+
+
+def queue_notification(queue: MessageQueue, cluster: Cluster, notification: Notification) -> None:
+    """Queue a message for each of its receivers."""
+    for receiver in list_addressees(cluster, notification):
+        key, now = uuid.uuid4().hex, datetime.now(UTC)
+        queue.put(QueuedMessage(key=key, receiver=receiver.name, queued=now, notification=notification))
 
 
 def deliver_messages(queue: MessageQueue, cluster: Cluster, patience_seconds: float = 0) -> list[QueuedMessage]:
@@ -131,13 +139,26 @@ def _send_oldest(queue: MessageQueue, receiver: AlertReceiver) -> bool:
             return False
         message = waiting[0]
         try:
-            send_notification(receiver, message.notification)
+            _send_message(receiver, message)
         except EtcdFlowsError as error:
-            if (refusal := str(error.message)[:200]) != message.refusal:
+            refusal = str(error.message)[:200]
+            # A process that was frozen may have lost its lock, and must not bring back what another has sent.
+            if refusal != message.refusal and message in _read_waiting(queue, receiver):
                 queue.put(message.model_copy(update={"refusal": refusal}))
             return False
         queue.remove(message)
         return True
+
+
+def _send_message(receiver: AlertReceiver, message: QueuedMessage) -> None:
+    """A text that is refused twice is left out: it would hold up all later messages forever."""
+    try:
+        send_notification(receiver, message.notification)
+    except ContentRefused as error:
+        if str(error.message) != message.refusal:
+            raise
+        body = f"This receiver has refused the text of this message ({message.refusal}). The run's log has the details."
+        send_notification(receiver, message.notification.model_copy(update={"body": body}))
 
 
 def _read_waiting(queue: MessageQueue, receiver: AlertReceiver) -> list[QueuedMessage]:

@@ -32,10 +32,16 @@ IMPLICIT_TLS_PORT = 465
 _OPSGENIE_PRIORITIES: dict[Severity, str] = {"critical": "P1", "warning": "P3", "info": "P5"}
 #: Opsgenie's limit for the title of an alert, in characters.
 _MAX_OPSGENIE_TITLE = 130
+#: With these, a server or the firewall before it may refuse only this text.
+_CONTENT_STATUSES = (400, 403, 413, 422)
 
 
 class NotAccepted(EtcdFlowsError):
     """A receiver has refused a message, or has not answered."""
+
+
+class ContentRefused(NotAccepted):
+    """The receiver may accept another text: this one may be too long for it, or look like spam or an attack."""
 
 
 class Request(NamedTuple):
@@ -161,7 +167,8 @@ def _post(request: Request) -> None:
     except (httpx.HTTPError, httpx.InvalidURL, OSError, ValueError) as error:  # their texts may have the URL or a token
         raise NotAccepted(f"no response ({type(error).__name__})") from None
     if not response.is_success:  # also a redirect, after which a client would send a GET without the message
-        raise NotAccepted(f"HTTP status {response.status_code}")
+        refusal = ContentRefused if response.status_code in _CONTENT_STATUSES else NotAccepted
+        raise refusal(f"HTTP status {response.status_code}")
 
 
 def _send_mail(settings: EmailSettings, notification: Notification) -> None:
@@ -179,7 +186,8 @@ def _send_mail(settings: EmailSettings, notification: Notification) -> None:
     except smtplib.SMTPRecipientsRefused:
         raise NotAccepted(f"the mail server refuses the address {settings.to}") from None
     except smtplib.SMTPResponseException as error:
-        raise NotAccepted(f"SMTP status {error.smtp_code}") from None
+        is_about_text = isinstance(error, smtplib.SMTPDataError) and error.smtp_code >= 500
+        raise (ContentRefused if is_about_text else NotAccepted)(f"SMTP status {error.smtp_code}") from None
     except UnicodeEncodeError:
         raise NotAccepted("the login to a mail server can have only ASCII characters") from None
     except OSError as error:

@@ -16,13 +16,14 @@ CustomWebhookNotificationBlock(name="on-call", url=sys.argv[1], json_data=payloa
 
 
 class Webhook:
-    """An HTTP server on loopback that records the JSON bodies posted to it, unless ``is_down`` makes it answer 503."""
+    """An HTTP server on loopback that records the JSON bodies posted to it, unless it is down or refuses their text."""
 
     def __init__(self) -> None:
         self.bodies: list[dict[str, str]] = []
         self.arrival_times: list[float] = []  # Unix time of each body
         self.refused: list[dict[str, str]] = []
         self.is_down: Callable[[], bool] = lambda: False
+        self.refused_word = "\0"
         webhook = self
 
         class Handler(http.server.BaseHTTPRequestHandler):
@@ -31,6 +32,8 @@ class Webhook:
                 if webhook.is_down():
                     webhook.refused.append(body)
                     self.send_response(503)
+                elif webhook.refused_word in body.get("body", ""):
+                    self.send_response(400)
                 else:
                     webhook.arrival_times.append(time.time())
                     webhook.bodies.append(body)

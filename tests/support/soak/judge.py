@@ -10,10 +10,9 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from itertools import groupby
+from itertools import groupby, pairwise
 from pathlib import Path
 
-from deployments.server.automations import build_automation_specs
 from flows.runtime.prefect.crashes import LOST_WORKER_MESSAGE
 from tasks.base.output.events import INCIDENT_KINDS
 from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION
@@ -37,6 +36,7 @@ REPAIR_SECONDS = 600
 _UNSTORED_SECONDS = 30
 #: No fault of the soak loses data.
 _SUBJECTS_ABOUT_DATA = (INCIDENT_KINDS["changes.replaced"].title, INCIDENT_KINDS["keys.lost"].title)
+_SUBJECTS_OF_SERVER = ("No etcd backup", "No worker")
 _HANDOVER = timedelta(minutes=3)
 
 
@@ -118,25 +118,34 @@ def judge_messages(site: SoakSite, episode: Episode) -> Iterator[str]:
 
 
 def judge_flaky_receiver(site: SoakSite) -> Iterator[str]:
-    """It gets the same messages of runs as the receiver that is always up, and those of each incident in order."""
-    deadline = time.time() + FLAKY_PERIOD_SECONDS
-    while _list_run_messages(site.flaky) != _list_run_messages(site.webhook) and time.time() < deadline:
+    """It gets the same messages as the receiver that is always up, and those of each incident in order."""
+    deadline = time.time() + 2 * FLAKY_PERIOD_SECONDS  # a message of the server may meet the next outage, too
+    while True:
+        expected, received = _list_messages(site.webhook), _list_messages(site.flaky)
+        if received == expected or time.time() > deadline:
+            break
         time.sleep(5)
-    expected, received = _list_run_messages(site.webhook), _list_run_messages(site.flaky)
     note(f"  flaky has {len(received)} of {len(expected)} messages, after {len(site.flaky.refused)} refusals")
     if received != expected:
         yield f"the flaky receiver has {received}; expected {expected}"
 
 
-def _list_run_messages(webhook: Webhook) -> list[tuple[str, str, str]]:
-    """Without repetitions, which a kill may cause, and without the incidents that Prefect's server has to report."""
-    of_server = ("No etcd backup", *(spec.subject for spec in build_automation_specs({}, "pool") if spec.subject))
+def _list_messages(webhook: Webhook) -> list[tuple[str, str, str]]:
+    """By incident, without repetitions, and without those about an invalid cluster file, which nobody can queue.
+
+    An end from Prefect's server may come before its start, if it comes again after it.
+    """
     messages = [
         (message["id"], message["status"], message["body"])
         for message in sorted(webhook.bodies, key=lambda message: message["id"])
-        if not message["id"].startswith(of_server) and not message["id"].endswith("cluster file)")
+        if not message["id"].endswith("cluster file)")
     ]
-    return [message for message, _ in groupby(messages)]
+    distinct = [message for message, _ in groupby(messages)]
+    return [
+        message
+        for previous, message in pairwise([("", "", ""), *distinct])
+        if message[1] == "open" or previous[0] == message[0] or not message[0].startswith(_SUBJECTS_OF_SERVER)
+    ]
 
 
 def judge_heartbeat(site: SoakSite, cluster: str, *, is_due: bool) -> Iterator[str]:

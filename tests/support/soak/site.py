@@ -33,7 +33,7 @@ STORE_NAMES = ("local", "offsite")
 BACKUP_MINUTES = 3
 #: Seconds for which a restore keeps the cluster's lock while clients already write.
 RESTORE_HOOK_SECONDS = 60
-#: The receiver `flaky` is down for the first third of this time. No schedule has the same period.
+#: The receiver `flaky` is down for the first third of this time, which starts with a message.
 FLAKY_PERIOD_SECONDS = 210
 
 
@@ -156,7 +156,7 @@ def run_soak_site(mirror: Path, s3_server: S3Server, rng: random.Random) -> Iter
         site = SoakSite(
             prefect, proxy, partial(_count_objects, s3_server, bucket_name), Webhook(), Webhook(), writers={}
         )
-        site.flaky.is_down = lambda: time.time() % FLAKY_PERIOD_SECONDS < FLAKY_PERIOD_SECONDS / 3
+        site.flaky.is_down = _Outages().is_down
         for receiver in (site.webhook, site.pager, site.flaky, site.heartbeat):
             stack.callback(receiver.server.shutdown)
         stack.enter_context(_mount_small_disk(site.store_dir))
@@ -174,6 +174,17 @@ def run_soak_site(mirror: Path, s3_server: S3Server, rng: random.Random) -> Iter
             site.start_worker(name)
         stack.enter_context(_run_watcher(prefect))
         yield site
+
+
+class _Outages:
+    """With fixed times, the few messages of a short soak could all miss them."""
+
+    began = 0.0
+
+    def is_down(self) -> bool:
+        if time.time() - self.began > FLAKY_PERIOD_SECONDS:
+            self.began = time.time()
+        return time.time() - self.began < FLAKY_PERIOD_SECONDS / 3
 
 
 @contextmanager
