@@ -142,7 +142,7 @@ def test_both_stores_get_the_same_snapshot_of_the_current_revision(backed_up: Ba
         assert (manifest.requested_by, manifest.reason) == ("alice", "before the upgrade")
         assert manifest.cluster_uuid == read_timeline(backed_up.hosts[0])["uuid"]
         downloaded = download_snapshot(entry, store, None, tmp_path / f"{store.name}.db")
-        assert downloaded.has_trailer
+        assert downloaded.digest.has_trailer
     assert (tmp_path / "local.db").read_bytes() == (tmp_path / "offsite.db").read_bytes()
     assert [main_pid(host) for host in backed_up.hosts] == pids
     assert all(host.exec("ls /var/lib/etcd-flows/lock 2>/dev/null; true") == "" for host in backed_up.hosts)

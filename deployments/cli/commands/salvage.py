@@ -286,7 +286,7 @@ def _fetch_source(source: str, cluster: Cluster | None) -> Iterator[Path]:
         yield Path(source)
         return
     with local_scratch_directory() as scratch:
-        listing, copy = DataDirReader(cluster, {}, scratch, "").copy(host, name.path)
+        listing, copy = DataDirReader(cluster, {}, scratch).copy(host, name.path)
         for file in listing.files:
             os.utime(copy / "member" / file.path, (float(file.stamp),) * 2)
         yield copy

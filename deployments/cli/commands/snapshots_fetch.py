@@ -19,7 +19,6 @@ from tasks.base.output.units import format_size
 from tasks.base.overrides import Override
 from tasks.data.copies.latest import select_stored_state
 from tasks.data.snapshots.catalog import CatalogEntry
-from tasks.data.snapshots.display.snapshots import describe_rebuilt_state
 from tasks.data.snapshots.repository.pending_changes import open_repository_with_pending_changes
 from tasks.data.snapshots.verify.temporary_member import local_scratch_directory
 from tasks.errors import Refused
@@ -91,14 +90,14 @@ def run_snapshots_fetch(
                 if is_new:
                     download.path.unlink()
                 raise
-    print_blocks([Notes(list(describe_rebuilt_state(download.entry, download.rebuilt)), label="note")], stderr=True)
+    print_blocks([Notes(list(download.notes), label="note")], stderr=True)
     report = FetchReport(
         snapshot=download.name,
-        store=download.entry.store,
+        store=download.store,
         path=path,
-        bytes=download.bytes,
-        sha256=download.sha256,
-        has_trailer=download.has_trailer,
+        bytes=download.digest.bytes,
+        sha256=download.digest.sha256,
+        has_trailer=download.digest.has_trailer,
     )
     return print_report(report, as_json=as_json)
 

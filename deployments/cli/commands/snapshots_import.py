@@ -17,9 +17,10 @@ from tasks.base.messages import Wording
 from tasks.base.output.blocks import Block, Headline, Text
 from tasks.base.output.report import RenderOnly, Report
 from tasks.base.output.units import format_size
-from tasks.data.snapshots.capture.importing import identify_database_file, import_database
+from tasks.data.snapshots.capture.importing import import_database
 from tasks.data.snapshots.capture.upload import BackupRequest, UploadTarget
 from tasks.data.snapshots.database.contents import check_local_disk_space
+from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.database.unpacking import unpack_snapshot_file
 from tasks.data.snapshots.format.marks import VerifiedContents
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
@@ -96,10 +97,11 @@ def run_snapshots_import(
     ):
         plain_file = unpack_snapshot_file(borrow_input_file(file, scratch_dir), scratch_dir, cluster)
         check_local_disk_space(scratch_dir, 2 * plain_file.stat().st_size + MEMBER_DISK_OVERHEAD_BYTES)
-        database = identify_database_file(plain_file)
+        database = Database.from_file(plain_file)
+        is_raw = not database.digest.has_trailer
         tools = ensure_local_etcd_binaries(release_for_snapshot(cluster.release, etcd_version))
-        inspection = inspect_snapshot_file(database.path, tools, scratch_dir, skip_hash_check=database.via == "raw")
-        request = BackupRequest(cluster, None, database.kind, str(uuid.uuid4()), describe_local_user(), reason)
+        inspection = inspect_snapshot_file(database.path, tools, scratch_dir, skip_hash_check=is_raw)
+        request = BackupRequest(cluster, None, "imported", str(uuid.uuid4()), describe_local_user(), reason)
         target = UploadTarget.from_cluster(cluster, stores, on_progress=lambda _progress: None)
         backup = import_database(request, target, database, inspection)
     manifest = backup.manifest

@@ -6,7 +6,7 @@ that is damaged. The result has the entries that the member knew to be committed
 
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import cache, partial
@@ -19,18 +19,15 @@ from tasks.base.output.progress import emit
 from tasks.base.output.units import format_size
 from tasks.data.snapshots.capture import data_dir_copy
 from tasks.data.snapshots.capture.data_dir_copy import DataDirListing
-from tasks.data.snapshots.capture.importing import ImportableDatabase, import_database
-from tasks.data.snapshots.capture.upload import build_backup_request, open_upload_target, store_snapshot
+from tasks.data.snapshots.capture.member import SnapshotSourceFacts, manifest_members_from_config
 from tasks.data.snapshots.database.bolt_file import BoltFile
 from tasks.data.snapshots.database.contents import (
-    DatabaseContents,
-    DatabaseDigest,
     append_checksum,
     check_local_disk_space,
     hash_file,
-    read_database_contents,
 )
-from tasks.data.snapshots.format.manifest import SnapshotKind, new_snapshot_id
+from tasks.data.snapshots.database.file import Database
+from tasks.data.snapshots.format.manifest import CORRUPT_ALARM_NOTE
 from tasks.data.snapshots.replay.log_tail import LogTail
 from tasks.data.snapshots.replay.member_log import MemberLog, read_member_log
 from tasks.data.snapshots.replay.scratch_member import replay_log
@@ -38,64 +35,18 @@ from tasks.data.snapshots.replay.selection import RAFT_BUCKETS, Buckets, Replay,
 from tasks.data.snapshots.verify.temporary_member import (
     MEMBER_DISK_OVERHEAD_BYTES,
     TemporaryMemberFailed,
-    inspect_snapshot_file,
-    local_scratch_directory,
-    serve_snapshot_temporarily,
     verify_database_pages,
 )
 from tasks.errors import EtcdFlowsError, HostError, SnapshotDamaged, SnapshotError
-from tasks.machines.etcd.members import HashKV, MemberStatus
+from tasks.machines.etcd.members import AuthStatus
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.install.binaries import installed_etcd_version
-from tasks.machines.install.identity import timeline_to_sign
 from tasks.machines.parallel import ContextThreadPool
 from tasks.machines.releases.etcd_tools import LocalEtcdBinaries, ensure_local_etcd_binaries, release_for_snapshot
 from tasks.machines.releases.etcd_versions import minor_version_of, parse_version
 from tasks.machines.ssh.shell import Shell
 from tasks.machines.timelines.previous_copies import DataDirProblem
 from tasks.machines.timelines.record import Timeline
-lazy from tasks.machines.etcd.client import EtcdClient
-
-
-@dataclass(frozen=True)
-class DataDirCopy:
-    """A copied data directory.
-
-    Args:
-        database: The database with all entries of the log that could be replayed.
-        status: The member's status according to that database. Compare only its cluster id, term, index and revision
-            with others.
-        binaries: The programs that read it.
-        read_at: When the copy was started.
-        problem: Why the database may lack entries that the member knew to be committed; None if there is no sign of it.
-        tail: The entries of the log that the database lacks; None if there is no log.
-        hashkv: The hash of its newest revision; None if etcd does not start on the database.
-        timeline: The timeline of the data; None if unknown.
-        digest: That of the database, whose pages were verified, with its checksum; None if there is a problem.
-    """
-
-    host: Host
-    data: DataDirListing
-    database: Path
-    status: MemberStatus
-    binaries: LocalEtcdBinaries
-    contents: DatabaseContents = field(repr=False)
-    read_at: datetime
-    problem: DataDirProblem | None = None
-    tail: LogTail | None = field(default=None, repr=False)
-    hashkv: HashKV | None = None
-    timeline: Timeline | None = None
-    digest: DatabaseDigest | None = None
-
-    @property
-    def keys(self) -> int:
-        """Number of live keys."""
-        return self.contents.keys
-
-    @property
-    def has_whole_log(self) -> bool:
-        """Whether the database has all that the member knew to be committed. Only then it has a checksum."""
-        return self.problem is None
 
 
 @dataclass(frozen=True)
@@ -104,20 +55,17 @@ class DataDirReader:
 
     Args:
         scratch: Private directory for the copies.
-        reason: The reason in the manifests of stored snapshots; ``kubernetes_versions`` is for those, too.
         earlier_copies: The copies that this run still has; a directory that has not changed since is not copied again.
     """
 
     cluster: Cluster
     facts: Mapping[str, HostFacts]
     scratch: Path
-    reason: str = ""
-    earlier_copies: list[DataDirCopy] = field(default_factory=list)
-    kubernetes_versions: tuple[str, ...] = ()
+    earlier_copies: list[Database] = field(default_factory=list)
 
     def copy_and_inspect(
         self, host: Host, directory: str | Path, timeline: Timeline | None = None, *, is_local: bool = False
-    ) -> DataDirCopy:
+    ) -> Database:
         """Copy a data directory, or only a database, and find out how new its data is.
 
         Args:
@@ -128,7 +76,7 @@ class DataDirReader:
             SnapshotError: It is damaged, or there is not enough disk space here.
         """
         listing = _list_files(host, directory, is_local=is_local)
-        if earlier_copy := next((copy for copy in self.earlier_copies if copy.data == listing), None):
+        if earlier_copy := next((copy for copy in self.earlier_copies if copy.listing == listing), None):
             return replace(earlier_copy, timeline=timeline)
         read_at = datetime.now(UTC)
         listing, copy = self._copy_files(host, listing, data_dir_copy.copy_replayable_files)
@@ -143,7 +91,7 @@ class DataDirReader:
         shell = Shell(host)
         listing = data_dir_copy.list_remote_data_dir(shell, directory)
         for copy in self.earlier_copies:
-            if copy.data == listing and copy.tail and 0 < copy.tail.applied_index <= index:
+            if copy.listing == listing and copy.tail and 0 < copy.tail.applied_index <= index:
                 return LogTail.from_log(listing.where, copy.tail.log, index)
         paths = data_dir_copy.copy_last_log_files(listing, self._create_target(host), shell, index)
         return LogTail.from_log(listing.where, read_member_log(paths), index)
@@ -151,49 +99,6 @@ class DataDirReader:
     def copy(self, host: Host, directory: str) -> tuple[DataDirListing, Path]:
         """Copy all files of a host's data directory, however damaged; returns the list of files, and the copy."""
         return self._copy_files(host, _list_files(host, directory, is_local=False), data_dir_copy.copy_data_dir)
-
-    def store_as_snapshot(
-        self, copy: DataDirCopy, kind: SnapshotKind = "safety", *, superseded_by: int = 0, is_given_up: bool = False
-    ) -> str:
-        """Store a copy as a snapshot; returns its id.
-
-        Args:
-            superseded_by: Number of the timeline that has replaced this data; 0 if there is none.
-            is_given_up: Whether the data no longer counts; the snapshot is then kept out of the inventory.
-
-        Raises:
-            StoreError: No store accepted it.
-        """
-        timeline = None if is_given_up else timeline_to_sign(self.cluster, self.facts, copy.timeline)
-        request = build_backup_request(self.cluster, timeline, kind, self.reason)
-        request = replace(request, superseded_by=superseded_by)
-        if not copy.has_whole_log:
-            inspection = inspect_snapshot_file(copy.database, copy.binaries, self.scratch, skip_hash_check=True)
-            note = "imported: a member's database without its log, or without the end of it"
-            database = ImportableDatabase(
-                copy.database, copy.data.where, "raw", (note,), written=copy.data.last_write_time
-            )
-            with open_upload_target(self.cluster, self.kubernetes_versions) as target:
-                return import_database(request, target, database, inspection).manifest.id
-        status = replace(copy.status, cluster_id="") if is_given_up else copy.status
-        capture = data_dir_copy.capture_replayed_database(
-            copy.database, self.cluster, copy.data, status, copy.hashkv, copy.keys
-        )
-        with open_upload_target(self.cluster, self.kubernetes_versions) as target:
-            return store_snapshot(request, target, capture, new_snapshot_id(copy.read_at), copy.read_at).manifest.id
-
-    @contextmanager
-    def serve(self, copy: DataDirCopy) -> Iterator[EtcdClient]:
-        """Run etcd on the data of a copy, until the block ends.
-
-        Raises:
-            SnapshotError: etcd does not start.
-        """
-        with (
-            local_scratch_directory(self.scratch) as scratch,
-            serve_snapshot_temporarily(copy.database, copy.binaries, scratch, skip_hash_check=True) as client,
-        ):
-            yield client
 
     def _select_release(self, host: Host, data_version: str) -> ReleaseSpec:
         """The version that is installed on the host, which has applied the entries of the log before.
@@ -232,7 +137,7 @@ class DataDirReader:
         """Several directories of a host may have the same name."""
         return Path(tempfile.mkdtemp(prefix=f"copy-{host.name}-", dir=self.scratch))
 
-    def _read_copy(self, host: Host, listing: DataDirListing, copy: Path) -> DataDirCopy:
+    def _read_copy(self, host: Host, listing: DataDirListing, copy: Path) -> Database:
         """Replay the log of a copy; if etcd can use none of it, read only the database."""
         database = copy / "member" / listing.database_path if listing.database_path else copy / "db"
         received = copy / "member" / listing.received_database_path if listing.received_database_path else None
@@ -244,79 +149,93 @@ class DataDirReader:
         replay_error: SnapshotError | None = None
         for replay, base in _list_replays(read_log, bases) if listing.has_wal else ():
             try:
-                return self._replay_and_inspect(host, listing, base or database, replay, binaries, has_base=bool(base))
+                return self._replay_and_inspect(listing, base or database, replay, binaries, has_base=bool(base))
             except (TemporaryMemberFailed, SnapshotDamaged) as error:
                 replay_error = error
         if not database.exists():
             cause = SnapshotError("the database is missing", remedy="use the data of another member, or a backup")
             raise data_dir_copy.unusable_data_dir_error(listing, cause)
-        read_dir = self._inspect_database(host, listing, database, binaries)
-        log = read_log(read_dir.status.raft_index) if listing.has_wal else None
+        read_dir = self._inspect_database(listing, database, binaries)
+        log = read_log(read_dir.contents.consistent_index) if listing.has_wal else None
         problem, reason = _explain_unused_log(log, replay_error)
-        subject = f"{listing.where}: only the database can be used, at revision {read_dir.status.revision}"
+        subject = f"{listing.where}: only the database can be used, at revision {read_dir.contents.revision}"
         emit("warning", Message(subject, ", since ", reason))
-        applied_index = 0 if problem == "no-database" else read_dir.status.raft_index
+        applied_index = 0 if problem == "no-database" else read_dir.contents.consistent_index
         tail = LogTail.from_log(listing.where, log, applied_index) if log else None
         return replace(read_dir, problem=problem, tail=tail)
 
     def _replay_and_inspect(
-        self,
-        host: Host,
-        listing: DataDirListing,
-        database: Path,
-        replay: Replay,
-        binaries: LocalEtcdBinaries,
-        *,
-        has_base: bool,
-    ) -> DataDirCopy:
-        """Replay the log onto ``database``; without a base, onto an empty one that replaces it."""
+        self, listing: DataDirListing, path: Path, replay: Replay, binaries: LocalEtcdBinaries, *, has_base: bool
+    ) -> Database:
+        """Replay the log onto the database at ``path``; without a base, onto an empty one that replaces it."""
         with ContextThreadPool(1) as pool:  # each of these reads the whole file, on another core than etcd
-            page_check = pool.submit(verify_database_pages if has_base else lambda *_: None, database, binaries)
+            page_check = pool.submit(verify_database_pages if has_base else lambda *_: None, path, binaries)
             if replay.indexes:
                 page_check.result()
-                replay_log(replay, database if has_base else None, database, binaries)
-            hashing = pool.submit(hash_file, database)
+                replay_log(replay, path if has_base else None, path, binaries)
+            hashing = pool.submit(hash_file, path)
             try:
-                copy = self._inspect_replayed(host, listing, database, replay, binaries)
+                database = self._add_hash(_read_database(listing, path, binaries))
             finally:
                 page_check.result()  # damage is the cause of any other error
-        if _may_lack_entries(replay):
-            doubt = f"{listing.where}: writes after revision {copy.contents.revision} may be missing"
-            emit("warning", f"{doubt}, since the write-ahead log is damaged, or lacks entries")
-            return replace(copy, problem="damaged-log")
-        emit("detail", f"{listing.where}: revision {copy.contents.revision}")
-        return replace(copy, digest=append_checksum(database, hashing.result()))
-
-    def _inspect_replayed(
-        self, host: Host, listing: DataDirListing, database: Path, replay: Replay, binaries: LocalEtcdBinaries
-    ) -> DataDirCopy:
-        contents = read_database_contents(database)
-        status = data_dir_copy.member_status_from_database(host, contents, database.stat().st_size)
         cluster_id = f"{replay.log.cluster_id:x}" if replay.log.cluster_id else ""
-        status = replace(status, cluster_id=cluster_id, version=binaries.version)
         tail = LogTail.from_log(listing.where, replay.log, replay.last_index)
-        copy = DataDirCopy(host, listing, database, status, binaries, contents, datetime.now(UTC), tail=tail)
-        return replace(copy, hashkv=self._read_hash(copy))
+        database = replace(database, cluster_id=cluster_id, tail=tail)
+        if _may_lack_entries(replay):
+            doubt = f"{listing.where}: writes after revision {database.contents.revision} may be missing"
+            emit("warning", f"{doubt}, since the write-ahead log is damaged, or lacks entries")
+            return replace(database, problem="damaged-log")
+        emit("detail", f"{listing.where}: revision {database.contents.revision}")
+        digest = append_checksum(path, hashing.result())
+        return replace(database, known_digest=digest, facts=_build_facts(self.cluster, database))
 
-    def _inspect_database(
-        self, host: Host, listing: DataDirListing, database: Path, binaries: LocalEtcdBinaries
-    ) -> DataDirCopy:
+    def _inspect_database(self, listing: DataDirListing, path: Path, binaries: LocalEtcdBinaries) -> Database:
         try:
-            contents = read_database_contents(database)
+            database = _read_database(listing, path, binaries)
         except SnapshotError as error:
             raise data_dir_copy.unusable_data_dir_error(listing, error) from error
-        status = data_dir_copy.member_status_from_database(host, contents, listing.bytes)
-        copy = DataDirCopy(host, listing, database, status, binaries, contents, datetime.now(UTC))
         # Without a hash, nothing would show that it has other writes than a copy with a higher revision.
         with suppress(EtcdFlowsError):
-            return replace(copy, hashkv=self._read_hash(copy))
-        return copy
+            return self._add_hash(database)
+        return database
 
-    def _read_hash(self, copy: DataDirCopy) -> HashKV:
-        with self.serve(copy) as client:
+    def _add_hash(self, database: Database) -> Database:
+        revision = database.contents.revision
+        with database.serve(self.cluster) as client:
             newest = client.hash_kv()
             # Leases expire in this etcd, which adds revisions.
-            return newest if newest.revision == copy.status.revision else client.hash_kv(copy.status.revision)
+            return replace(database, hashkv=newest if newest.revision == revision else client.hash_kv(revision))
+
+
+def _read_database(listing: DataDirListing, path: Path, binaries: LocalEtcdBinaries) -> Database:
+    database = Database(listing.where, path, listing.last_write_time, binaries.version)
+    return replace(database, known_contents=database.contents, listing=listing, binaries=binaries)
+
+
+def _build_facts(cluster: Cluster, database: Database) -> SnapshotSourceFacts:
+    """The facts for the manifest of a database onto which its whole log was replayed."""
+    contents, has_alarm = database.contents, "CORRUPT" in database.contents.alarms
+    note = f"from a copy of the data directory {database.name}: writes that this member had not committed are missing"
+    return SnapshotSourceFacts(
+        source=database.name,
+        via="stream",
+        # The data may be much older than the snapshot, so it must not be used as the state of that cluster at that time
+        # (:mod:`tasks.data.snapshots.catalog.recovery_target`).
+        etcd_cluster_id="",
+        origin_cluster_id=database.cluster_id,
+        members=manifest_members_from_config(cluster),
+        etcd_version=database.version,
+        raft_term=contents.term,
+        raft_index=contents.consistent_index,
+        revision_min=contents.revision,
+        revision_max=contents.revision,
+        hashkv=database.hashkv,
+        notes=(note, CORRUPT_ALARM_NOTE) if has_alarm else (note,),
+        written=database.taken_at,
+        alarm=has_alarm,
+        keys=contents.keys,
+        auth=AuthStatus(contents.auth_enabled, contents.auth_revision),
+    )
 
 
 def _list_files(host: Host, directory: str | Path, *, is_local: bool) -> DataDirListing:

@@ -14,8 +14,7 @@ from typing import Literal
 
 from tasks.base.messages import Command, Message, Wording
 from tasks.data.snapshots.catalog import CatalogEntry
-from tasks.data.snapshots.database.contents import DatabaseLease, read_database_contents
-from tasks.data.snapshots.display.snapshots import describe_rebuilt_state
+from tasks.data.snapshots.database.contents import DatabaseLease
 from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.segments.recovery_target import parse_recovery_target
 from tasks.data.snapshots.verify.temporary_member import (
@@ -238,16 +237,15 @@ def open_snapshot_keyspace(
         fetched = repository.fetch(entry, scratch_dir / "snapshot.db")
         db = fetched.path
         newest = verify_database_pages(db, tools).revision
-        leases = read_database_contents(db).leases if with_leases else ()
-        restore_temporary_data_dir(db, tools, scratch_dir / "member", skip_hash_check=not fetched.has_trailer)
+        leases = fetched.contents.leases if with_leases else ()
+        restore_temporary_data_dir(db, tools, scratch_dir / "member", skip_hash_check=not fetched.digest.has_trailer)
         db.unlink()
         with run_temporary_member(scratch_dir / "member", tools) as client:
             # Leases expire in this member too, which deletes keys; at the snapshot's own revision, these keys still
             # exist. That is the revision of the newest key in the file or, if that key was deleted and compacted since,
             # of the compaction.
             revision = max(newest, client.hash_kv().compact_revision, 1)
-            notes = describe_rebuilt_state(fetched.entry, fetched.rebuilt)
-            yield Keyspace(fetched.name, revision, client.page, notes, client, leases)
+            yield Keyspace(fetched.name, revision, client.page, fetched.notes, client, leases)
 
 
 @dataclass(frozen=True)

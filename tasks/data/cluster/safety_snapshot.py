@@ -12,7 +12,8 @@ from tasks.base.output.progress import emit
 from tasks.base.overrides import Override
 from tasks.data.cluster.facts import read_current_timeline
 from tasks.data.cluster.state import ClusterState
-from tasks.data.snapshots.capture.tasks import SavedSnapshot, save_snapshot, take_snapshot
+from tasks.data.snapshots.capture.tasks import save_snapshot, take_snapshot
+from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.format.manifest import Manifest, new_snapshot_id
 from tasks.errors import EtcdFlowsError, Refused, SnapshotError, is_upload_withheld
 from tasks.machines.install.identity import timeline_to_sign
@@ -56,7 +57,7 @@ def warn_if_not_required(
 
 def store_or_save_snapshot(
     cluster: Cluster, timeline: Timeline | None, reason: str, superseded_by: int = 0
-) -> Manifest | SavedSnapshot:
+) -> Manifest | Database:
     """Store the data that a restore or a repair is about to destroy; while uploads are withheld, on this machine.
 
     Raises:
@@ -70,7 +71,7 @@ def store_or_save_snapshot(
         return _save_in_state_dir(cluster, error)
 
 
-def _save_in_state_dir(cluster: Cluster, error: EtcdFlowsError) -> SavedSnapshot:
+def _save_in_state_dir(cluster: Cluster, error: EtcdFlowsError) -> Database:
     path = cluster_state_dir(cluster) / "not-stored" / f"{new_snapshot_id(datetime.now(UTC))}.db"
     try:
         make_private_dir(path.parent)

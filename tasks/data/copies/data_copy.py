@@ -138,7 +138,7 @@ class DataCopy:
         """Whether it is the snapshot that a restore has taken its data from, or in which it has stored that data."""
         if not self.is_stored or source.kind != "directory":
             return self.is_stored and self.name == source.name
-        is_of_member = self.source in (source.name, CopyId(source.name).host)
+        is_of_member = self.source in (source.name, source.copy_id.host)
         return is_of_member and (self.timeline, self.revision) == (source.timeline, source.revision)
 
     def with_hashes(self, *hashes: HashKV | None) -> DataCopy:

@@ -10,12 +10,12 @@ from functools import partial
 
 from tasks.base.config.cluster import Cluster, Host, MemberEndpoint
 from tasks.base.copy_id import CopyId
-from tasks.data.cluster.data_dir_reader import DataDirCopy
 from tasks.data.cluster.member_status import get_current_statuses, hosts_with_running_member
 from tasks.data.cluster.state import ClusterState, data_dir_timeline_number, unmanaged_timeline_number
 from tasks.data.copies.data_copy import DataCopy, Difference
 from tasks.data.copies.hash_readers import HashReader
 from tasks.data.copies.inventory import Decision, list_restore_decisions
+from tasks.data.snapshots.database.file import Database
 from tasks.errors import EtcdFlowsError
 from tasks.machines.etcd.members import ClusterView, HashKV, MemberStatus, hashkv_timeout, may_hash_all_data
 from tasks.machines.etcd.ranking import group_by_cluster, select_largest_cluster
@@ -252,24 +252,24 @@ def _describe_left_directory(host_name: str, facts: HostFacts, directory: DataDi
     )
 
 
-def describe_read_data_dir(read_dir: DataDirCopy, timeline_number: int) -> DataCopy:
+def describe_read_data_dir(read_dir: Database, timeline_number: int) -> DataCopy:
     """Describe a data directory that was copied to this machine, as one that is in use. Pure."""
     return DataCopy(
-        name=read_dir.data.where,
+        name=read_dir.name,
         kind="directory",
-        cluster_id=read_dir.status.cluster_id,
+        cluster_id=read_dir.cluster_id,
         timeline=timeline_number,
-        revision=read_dir.status.revision,
-        time=read_dir.data.last_write_time,
+        revision=read_dir.contents.revision,
+        time=read_dir.taken_at,
         hash=read_dir.hashkv,
-        keys=read_dir.keys,
-        host=read_dir.host.name,
+        keys=read_dir.contents.keys,
+        host=read_dir.host,
         lacks_log=not read_dir.has_whole_log,
-        raft_index=read_dir.status.raft_index,
+        raft_index=read_dir.contents.consistent_index,
     )
 
 
-def add_directory_contents(unread: DataCopy, read_dir: DataDirCopy) -> DataCopy:
+def add_directory_contents(unread: DataCopy, read_dir: Database) -> DataCopy:
     """Add what reading a data directory has shown to what its host has reported. Pure."""
     copy = describe_read_data_dir(read_dir, unread.timeline)
     return replace(

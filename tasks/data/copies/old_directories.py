@@ -22,21 +22,21 @@ from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
-from functools import partial
 
 from tasks.base.copy_id import CopyId
 from tasks.base.messages import Message
 from tasks.base.output.progress import emit
-from tasks.data.cluster.data_dir_reader import DataDirCopy, DataDirReader
 from tasks.data.cluster.state import ClusterState
 from tasks.data.copies.containment import Containment, Purpose, are_comparable, compare_copies, contains, is_enough
 from tasks.data.copies.data_copy import DataCopy, Difference
-from tasks.data.copies.hash_readers import compute_hash_like, read_comparable_hash
+from tasks.data.copies.hash_readers import read_comparable_hash
 from tasks.data.copies.host_copies import RunningMembers, describe_members, describe_read_data_dir, read_running_members
 from tasks.data.copies.marks import make_difference_mark, make_uncompared_pin_mark
+from tasks.data.copies.preserve import preserve_database
 from tasks.data.copies.stored_copies import describe_entry, list_stored_copies
 from tasks.data.copies.survey import CopySurvey
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry, find_named_snapshot
+from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.repository import open_repository
 from tasks.errors import EtcdFlowsError, StoreError, raise_if_errors
 from tasks.machines.install.identity import find_cluster_uuid
@@ -85,7 +85,7 @@ class _RebuiltMember:
 
 
 def store_rebuilt_member(
-    state: ClusterState, reader: DataDirReader, read_dir: DataDirCopy, diverged_members: Collection[str]
+    state: ClusterState, read_dir: Database, reason: str, diverged_members: Collection[str]
 ) -> StoredDataDir:
     """Compare the data of a stopped member with the cluster's, store it, and record the result.
 
@@ -96,31 +96,29 @@ def store_rebuilt_member(
     Raises:
         EtcdFlowsError: It can't be stored, and the cluster may lack its writes; or the result can't be recorded.
     """
-    member, name = _compare_with_cluster(state, read_dir, diverged_members), read_dir.host.name
+    member, name = _compare_with_cluster(state, read_dir, diverged_members), read_dir.host
     if is_enough(member.result, Purpose.SKIP_STORING) and not member.is_of_cluster:
         emit("detail", f"the other members have all of its data (revision {member.data.revision})", host=name)
         return StoredDataDir(verdict=_VERDICTS[member.result])
     if outvoted := _find_outvoted_snapshot(member):
         return StoredDataDir(outvoted.name, _VERDICTS[Containment.DIVERGED], is_outvoted=True)
     try:
-        snapshot_id = reader.store_as_snapshot(read_dir)
+        snapshot_id = preserve_database(state, read_dir, reason)
     except EtcdFlowsError as error:
         may_stay_on_host = isinstance(error, StoreError) and member.is_listed
         if not is_enough(member.result, Purpose.KEEP_ONLY_ON_HOST if may_stay_on_host else Purpose.SKIP_STORING):
             raise
-        text = f"its data seems to be only behind, and stays in {read_dir.data.where.path}: "
+        text = f"its data seems to be only behind, and stays in {read_dir.name.path}: "
         emit("warning", Message(text, error.message), host=name)
         return StoredDataDir(verdict=_VERDICTS[member.result])
-    member = _compare_after_compaction(member, reader, read_dir)  # only now, since this compacts the copy
+    member = _compare_after_compaction(member, read_dir)  # only now, since this compacts the copy
     if member.is_of_cluster and not is_enough(member.result, Purpose.STORE_WITHOUT_WARNING):
         _record_result(member, snapshot_id)
     return StoredDataDir(snapshot_id, _VERDICTS[member.result], member.is_outvoted)
 
 
-def _compare_with_cluster(
-    state: ClusterState, read_dir: DataDirCopy, diverged_members: Collection[str]
-) -> _RebuiltMember:
-    name = read_dir.host.name
+def _compare_with_cluster(state: ClusterState, read_dir: Database, diverged_members: Collection[str]) -> _RebuiltMember:
+    name = read_dir.host
     peers = _read_peers(state, state.facts.keys() - {name, *diverged_members})
     data = describe_read_data_dir(read_dir, read_dir.timeline.number if read_dir.timeline else state.member(name).runs)
     if name in diverged_members:
@@ -153,13 +151,13 @@ def _read_catalogs(state: ClusterState) -> Sequence[Catalog]:
         return repository.filter_by_cluster_uuid(find_cluster_uuid(state.cluster, state.facts)).catalogs
 
 
-def _compare_after_compaction(member: _RebuiltMember, reader: DataDirReader, read_dir: DataDirCopy) -> _RebuiltMember:
+def _compare_after_compaction(member: _RebuiltMember, read_dir: Database) -> _RebuiltMember:
     """If the cluster has a hash, but was compacted further, do the same to the member's data, and hash that."""
     cluster_hash = member.cluster_data.hash if member.cluster_data else None
     if cluster_hash is None or member.data.is_outvoted or are_comparable(cluster_hash, member.data.hash):
         return member
     with suppress(EtcdFlowsError):
-        own_hash = compute_hash_like(partial(reader.serve, read_dir), cluster_hash)
+        own_hash = read_dir.compute_hash_like(member.state.cluster, cluster_hash)
         return replace(member, data=member.data.with_hashes(own_hash))
     return member
 

@@ -23,14 +23,15 @@ from tasks.base.messages import Command, Message, Options
 from tasks.base.next_steps import NextStep, run_step
 from tasks.base.output.progress import emit
 from tasks.base.overrides import Override
-from tasks.data.cluster.data_dir_reader import DataDirCopy, DataDirReader
+from tasks.data.cluster.data_dir_reader import DataDirReader
 from tasks.data.cluster.state import UNMANAGED_TIMELINE, ClusterState
 from tasks.data.copies.containment import Purpose, contains
 from tasks.data.copies.data_copy import DataCopy
-from tasks.data.copies.hash_readers import HashReader, MemberStarter, open_hash_reader, serve_database
+from tasks.data.copies.hash_readers import HashReader, open_hash_reader
 from tasks.data.copies.host_copies import explain_unreadable_dir
 from tasks.data.copies.inventory import Inventory, explain_candidate
 from tasks.data.copies.survey import CopySurvey
+from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.replay.log_tail import LogTail
 from tasks.errors import EtcdFlowsError, InputError, Refused, SnapshotDamaged, SnapshotError
 from tasks.machines.timelines import rules
@@ -135,7 +136,7 @@ class RestoreSurvey:
                 unread.append(UnreadCopy(name, problem))
         return unread
 
-    def _get_used_dirs(self) -> dict[CopyId, DataDirCopy | None]:
+    def _get_used_dirs(self) -> dict[CopyId, Database | None]:
         directories = ((name, other) for name, facts in self.state.facts.items() for other in facts.data_dir.all)
         left_behind = {CopyId.of_directory(name, other.path) for name, other in directories if other.replaced}
         return {name: read_dir for name, read_dir in self.copies.read_dirs.items() if name not in left_behind}
@@ -196,7 +197,7 @@ class RestoreSurvey:
                 self.copies.warn_about_recording_errors()
                 return inventory
 
-    def read_data_dir(self, copy: DataCopy) -> DataDirCopy | None:
+    def read_data_dir(self, copy: DataCopy) -> Database | None:
         """Copy a data directory to this machine, unless that was done before; None if it is damaged.
 
         Raises:
@@ -224,7 +225,7 @@ class RestoreSurvey:
             ).caused_by(error) from error
         return self.copies.read_dirs[copy.name]
 
-    def compare_with_contents(self, name: str, database: Path | None = None) -> Inventory:
+    def compare_with_contents(self, name: str, database: Database | None = None) -> Inventory:
         """Compare a head by hash with the copies that it seems to contain, and return the inventory after that.
 
         Without a quorum, a member with a lower revision may be behind, or may have been reset and got other writes.
@@ -250,18 +251,13 @@ class RestoreSurvey:
         self.copies.warn_about_recording_errors()
         return self.copies.take_inventory()
 
-    def _open_hash_reader(self, head: DataCopy, database: Path | None) -> AbstractContextManager[HashReader]:
+    def _open_hash_reader(self, head: DataCopy, database: Database | None) -> AbstractContextManager[HashReader]:
         if head.kind == "member":
             return nullcontext(partial(self.copies.members.read_hash, head.host))
-        serve: MemberStarter | None = None
-        if read_dir := self.copies.read_dirs.get(head.name):
-            serve = partial(self.reader.serve, read_dir)
-        elif database:
-            serve = partial(serve_database, self.state.cluster, database, self.reader.scratch)
-        return open_hash_reader(serve, head.hash)
+        return open_hash_reader(self.state.cluster, self.copies.read_dirs.get(head.name) or database, head.hash)
 
 
-def copy_named_data_dir(state: ClusterState, location: CopyId, reader: DataDirReader) -> DataDirCopy:
+def copy_named_data_dir(state: ClusterState, location: CopyId, reader: DataDirReader) -> Database:
     """Copy a data directory, or only a database, from ``HOST:PATH`` or a path on this machine."""
     path = location.path
     host = next((host for host in state.cluster.hosts if path and host.name == location.host), None)

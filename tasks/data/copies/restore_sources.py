@@ -9,7 +9,6 @@ later restore has finished, or backups show that the previous data has stayed in
 from collections.abc import Collection, Iterable
 from datetime import timedelta
 
-from tasks.base.copy_id import CopyId
 from tasks.data.snapshots.catalog import Catalog
 from tasks.data.snapshots.segments.files import ChangeSegment
 from tasks.machines.timelines.record import Timeline
@@ -29,7 +28,7 @@ def find_unfinished_sources(catalog: Catalog, timelines: Iterable[Timeline]) -> 
     valid_ids = {entry.id for entry in catalog.entries if not entry.invalid_reason}
     revisions = dict[str, int]()
     for timeline in timelines:
-        snapshot_id = CopyId(timeline.source.name).snapshot_id
+        snapshot_id = timeline.source.copy_id.snapshot_id
         is_finished = timeline.number <= newest_number or timeline.etcd_id in cluster_ids
         if timeline.source.kind != "snapshot" or snapshot_id not in valid_ids or is_finished:
             continue

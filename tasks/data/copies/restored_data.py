@@ -3,12 +3,9 @@
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from functools import partial
-from pathlib import Path
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.copy_id import CopyId
-from tasks.data.cluster.data_dir_reader import DataDirCopy
 from tasks.data.cluster.state import ClusterState
 from tasks.data.copies.common_revision import (
     CommonRevision,
@@ -18,32 +15,19 @@ from tasks.data.copies.common_revision import (
 )
 from tasks.data.copies.containment import Containment, Purpose, compare_copies, contains, is_enough
 from tasks.data.copies.data_copy import DataCopy
-from tasks.data.copies.hash_readers import HashReader, add_hashes_for, open_hash_reader, serve_database
+from tasks.data.copies.hash_readers import HashReader, add_hashes_for, open_hash_reader
 from tasks.data.copies.host_copies import RunningMembers, read_running_members
 from tasks.data.copies.inventory import Inventory
 from tasks.data.copies.stored_copies import StoredCopies
 from tasks.data.copies.survey import CopySurvey
 from tasks.data.snapshots.catalog import Catalog
+from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.repository import reopen_repository
 from tasks.errors import EtcdFlowsError
 from tasks.machines.timelines.host_timelines import known_timeline_numbers
 from tasks.machines.timelines.previous_copies import ComparedCopy, DataComparison, ServedBackup, UnreadCopy
-from tasks.machines.timelines.record import Timeline
+from tasks.machines.timelines.record import Timeline, TimelineSource
 lazy from tasks.data.snapshots.verify.scrub import compare_snapshot_copy
-
-
-@dataclass(frozen=True)
-class RestoredState:
-    """The data that other copies are compared with.
-
-    Args:
-        name: Its name as in the inventory, if that has it.
-        database: A file on this machine with its history; None if there is none.
-    """
-
-    name: CopyId
-    revision: int
-    database: Path | None = None
 
 
 @dataclass(frozen=True)
@@ -55,7 +39,7 @@ class SourceComparer:
         timelines: The records on the hosts and in the stores, by number.
     """
 
-    source: RestoredState
+    source: TimelineSource
     read_hash: HashReader
     timelines: Mapping[int, Timeline]
 
@@ -67,22 +51,22 @@ class SourceComparer:
     def find_common_revision(self, copy: DataCopy, read_hash: HashReader, inventory: Inventory) -> CommonRevision:
         """Return the last revision of the copy whose writes are all in the restored data."""
         return self.search_common_revision(copy, read_hash) or infer_common_revision(
-            inventory, self.timelines, (copy.name, copy.revision), (self.source.name, self.source.revision)
+            inventory, self.timelines, (copy.name, copy.revision), (self.source.copy_id, self.source.revision)
         )
 
     def compare_heads(
         self, heads: Iterable[DataCopy], inventory: Inventory, stored: StoredCopies
     ) -> Iterator[ComparedCopy]:
         """Compare those of the heads and outvoted copies that no member has: snapshots, and prepared directories."""
-        source_copy = inventory.find_state(self.source.name)
+        source_copy = inventory.find_state(self.source.copy_id)
         for head in heads:
-            if head.kind in ("member", "directory") or head.name == self.source.name:
+            if head.kind in ("member", "directory") or head.name == self.source.copy_id:
                 continue
             revision = head.revision
             if head.is_stored:  # under load, a manifest has only a range of revisions
                 revision = max(revision, stored.entries[head.name].manifest.revision_max)
-            with open_hash_reader(None, head.hash) as read_hash:
-                common = self.find_common_revision(head, read_hash, inventory)
+            known_hashes = {head.hash.revision: head.hash} if head.hash else {}
+            common = self.find_common_revision(head, known_hashes.get, inventory)
             is_presumed = not is_enough(common.containment, Purpose.SAY_NOTHING_LOST)
             if is_presumed and common.revision < revision and source_copy and may_have_branched_off(source_copy, head):
                 common = common._replace(revision=0)
@@ -93,24 +77,27 @@ class SourceComparer:
 
 @contextmanager
 def open_source_comparer(
-    state: ClusterState, source: RestoredState, stored: StoredCopies, scratch: Path
+    state: ClusterState, source: TimelineSource, database: Database | None, stored: StoredCopies
 ) -> Iterator[SourceComparer]:
-    """Compare copies with the restored data until the block ends; etcd may be started on it in ``scratch``."""
+    """Compare copies with the restored data until the block ends.
+
+    Args:
+        database: That data with its history; None if this machine does not have it.
+    """
     records = [entry.manifest.timeline for entry in stored.entries.values()]
     records += map(state.find_timeline, known_timeline_numbers(state.facts.values()))
     timelines = {record.number: record for record in records if record}
-    known_hash = next((copy.hash for copy in stored.copies if copy.name == source.name.snapshot_id), None)
-    serve = partial(serve_database, state.cluster, source.database, scratch) if source.database else None
-    with open_hash_reader(serve, known_hash) as read_hash:
+    known_hash = next((copy.hash for copy in stored.copies if copy.name == source.copy_id.snapshot_id), None)
+    with open_hash_reader(state.cluster, database, known_hash) as read_hash:
         yield SourceComparer(source, read_hash, timelines)
 
 
 def compare_named_source(
     state: ClusterState,
-    source: RestoredState,
+    source: TimelineSource,
+    database: Database,
     catalogs: Sequence[Catalog],
-    source_dir: DataDirCopy | None,
-    scratch: Path,
+    source_dir: Database | None,
 ) -> DataComparison:
     """Compare data that the operator has named with the running members and the stores.
 
@@ -122,15 +109,15 @@ def compare_named_source(
     members = read_running_members(state.cluster, state, state.views)
     survey = CopySurvey(state.cluster, catalogs, members, state)
     if source_dir:
-        survey.read_dirs[source.name] = source_dir
+        survey.read_dirs[source.copy_id] = source_dir
     survey.compare_members_with_stores()
     survey.warn_about_recording_errors()
     inventory, stored = survey.take_inventory(), survey.stored
     readers = members.create_hash_readers()
     compared = list[ComparedCopy]()
-    with open_source_comparer(state, source, stored, scratch) as comparer:
-        if source.name in readers and source_dir is None:
-            comparer = replace(comparer, read_hash=readers[source.name])
+    with open_source_comparer(state, source, database, stored) as comparer:
+        if source.copy_id in readers and source_dir is None:
+            comparer = replace(comparer, read_hash=readers[source.copy_id])
         for history in group_by_history(members.copies.values(), readers):
             newest = history[0]
             common = comparer.find_common_revision(newest, readers[newest.name], inventory)
@@ -143,9 +130,9 @@ def compare_named_source(
         other_heads = [head for head in inventory.heads if not _is_on_member(head, members)]
         compared += comparer.compare_heads([*other_heads, *inventory.outvoted], inventory, stored)
     directories = [copy for copy in inventory.undecided if copy.kind == "directory" and not copy.is_left_behind]
-    unread = [UnreadCopy(copy.name, "not-read") for copy in directories if copy.name != source.name]
+    unread = [UnreadCopy(copy.name, "not-read") for copy in directories if copy.name != source.copy_id]
     for copy in directories:
-        if source_dir and copy.name == source.name:
+        if source_dir and copy.name == source.copy_id:
             compared.append(to_compared_copy(copy, CommonRevision(copy.revision), copy.name))
             unread += [UnreadCopy(copy.name, source_dir.problem)] if source_dir.problem else []
     damaged = [copy for copy in compared if _is_damaged_snapshot(state.cluster, catalogs, source, copy)]
@@ -191,14 +178,14 @@ def has_backup_data(copy: DataCopy, read_hash: HashReader, backup: DataCopy) -> 
 
 
 def _is_damaged_snapshot(
-    cluster: Cluster, catalogs: Sequence[Catalog], source: RestoredState, copy: ComparedCopy
+    cluster: Cluster, catalogs: Sequence[Catalog], source: TimelineSource, copy: ComparedCopy
 ) -> bool:
     """Read a snapshot that the plan would name as the only place of lost writes; whether it is damaged in all stores.
 
     Its damage is the usual reason to restore an older one. A store that fails shows nothing.
     """
     snapshot_id = CopyId(copy.snapshot).snapshot_id
-    if not snapshot_id or snapshot_id == source.name.snapshot_id:
+    if not snapshot_id or snapshot_id == source.copy_id.snapshot_id:
         return False
     entries = [entry for catalog in catalogs for entry in catalog.entries if entry.id == snapshot_id]
     with suppress(EtcdFlowsError), reopen_repository(cluster, catalogs) as repository:

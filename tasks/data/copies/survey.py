@@ -13,16 +13,10 @@ from functools import partial
 from tasks.base.config.cluster import Cluster
 from tasks.base.copy_id import CopyId
 from tasks.base.output.progress import emit
-from tasks.data.cluster.data_dir_reader import DataDirCopy
 from tasks.data.cluster.state import ClusterState
 from tasks.data.copies.containment import Containment, are_comparable, compare_copies
 from tasks.data.copies.data_copy import DataCopy
-from tasks.data.copies.hash_readers import (
-    HashReader,
-    compute_bumped_snapshot_hash,
-    compute_snapshot_hash_like,
-    read_comparable_hash,
-)
+from tasks.data.copies.hash_readers import HashReader, read_comparable_hash
 from tasks.data.copies.host_copies import (
     RunningMembers,
     add_directory_contents,
@@ -40,8 +34,9 @@ from tasks.data.copies.marks import (
 )
 from tasks.data.copies.stored_copies import StoredCopies, list_stored_copies
 from tasks.data.snapshots.catalog import Catalog
+from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.format.marks import Mark
-from tasks.data.snapshots.repository import open_repository, reopen_repository
+from tasks.data.snapshots.repository import open_repository, open_stored_database
 from tasks.errors import EtcdFlowsError, StoreError
 from tasks.machines.etcd.members import HashKV
 
@@ -94,7 +89,7 @@ class CopySurvey:
     members: RunningMembers = field(default_factory=RunningMembers)
     state: ClusterState | None = None
 
-    read_dirs: dict[CopyId, DataDirCopy | None] = field(default_factory=dict, init=False)
+    read_dirs: dict[CopyId, Database | None] = field(default_factory=dict, init=False)
     recording_errors: list[EtcdFlowsError] = field(default_factory=list, init=False)
     stored: StoredCopies = field(init=False)
     _hashes: dict[str, set[HashKV]] = field(default_factory=dict, init=False)
@@ -162,9 +157,8 @@ class CopySurvey:
         current_hash = read_comparable_hash(read_hash, snapshot.revision, snapshot.hash)
         self.add_hash(current.name, current_hash)
         if current_hash and not are_comparable(current_hash, snapshot.hash):
-            entry = self.stored.entries[snapshot.name]
-            with reopen_repository(self.cluster, self.catalogs) as repository:
-                self.add_hash(snapshot.name, compute_snapshot_hash_like(repository, entry, current_hash))
+            with open_stored_database(self.cluster, self.catalogs, self.stored.entries[snapshot.name]) as database:
+                self.add_hash(snapshot.name, database.compute_hash_like(self.cluster, current_hash))
         return compare_copies(self._with_read_hashes(current), self._with_read_hashes(snapshot))
 
     def look_for_restore_by_hand(self, name: str, read_hash: HashReader) -> None:
@@ -192,8 +186,11 @@ class CopySurvey:
         # After a real compaction, the member answers with the hash from before it; then no bump would give the same.
         if first_hash is None or first_hash.compact_revision != first_hash.revision:
             return
-        with reopen_repository(self.cluster, self.catalogs) as repository:
-            own_hash = compute_bumped_snapshot_hash(repository, self.stored.entries[snapshot.name], first_hash.revision)
+        with (
+            open_stored_database(self.cluster, self.catalogs, self.stored.entries[snapshot.name]) as database,
+            database.serve(self.cluster, bump=first_hash.revision - database.contents.last_record) as client,
+        ):
+            own_hash = client.hash_kv(first_hash.revision)
         if own_hash == first_hash:
             self.add_hash(current.name, first_hash)
             self.add_hash(snapshot.name, first_hash)

@@ -19,6 +19,7 @@ from typing import Annotated, Any, Literal
 from pydantic import Field, TypeAdapter, ValidationError
 
 from tasks.base.config.cluster import Cluster, Host
+from tasks.base.copy_id import CopyId
 from tasks.base.untrusted_input import (
     AbsolutePathOrEmpty,
     MemberUrl,
@@ -61,6 +62,11 @@ class TimelineSource:
     timeline: TimelineNumber = 0
     revision: Revision = 0
     has_logged_writes: bool = False
+
+    @property
+    def copy_id(self) -> CopyId:
+        """The name of that data."""
+        return CopyId.of_file(self.name) if self.kind == "file" else CopyId(self.name)
 
 
 @dataclass(frozen=True)

@@ -141,7 +141,7 @@ def fetch_lost_control_plane(
         SnapshotError: They can't decrypt the data.
     """
     with open_repository(owner, store) as repository:
-        keys = find_stored_keys(repository, source.taken_at, sample_stored_values(source.path))
+        keys = find_stored_keys(repository, source.original.taken_at, sample_stored_values(source.database.path))
     if keys is None:
         raise Refused(
             "no backup has the CAs and keys of Kubernetes (snapshots.kubernetes_keys), so they can't be restored",
@@ -158,7 +158,7 @@ def fetch_lost_control_plane(
     else:
         endpoint = choose_endpoint(keys.files, {*lost_names, *_list_lost_addresses(cluster, source, keys)}, cluster)
     record = ControlPlaneRecord(endpoint, get_stored_endpoint(keys.files), lost_names)
-    return LostControlPlane(keys, record, list_webhook_remedies(read_webhook_configurations(source.path)))
+    return LostControlPlane(keys, record, list_webhook_remedies(read_webhook_configurations(source.database.path)))
 
 
 def _list_lost_addresses(cluster: Cluster, source: RestoreSource, keys: StoredKeys) -> set[str]:

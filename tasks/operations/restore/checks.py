@@ -177,7 +177,7 @@ def check_source_allowed(state: ClusterState, source: RestoreSource, request: Re
     if known_members or not request.creates_cluster:
         known_members += [host.peer_url for host in cluster.hosts]
     cluster_uuid = find_cluster_uuid(cluster, state.facts)
-    accept = (*request.accept, *_list_implied_overrides(cluster, state.facts, source.version))
+    accept = (*request.accept, *_list_implied_overrides(cluster, state.facts, source.original.version))
     raise_if_errors(restore_source_errors(cluster, source, cluster_uuid, accept, known_members))
     if not request.clone:
         # Hosts of an existing cluster know the members that matter; check_restore_allowed has asked about those.
@@ -261,14 +261,14 @@ def restore_source_errors(
         known_members: Peer URLs and ids of the cluster's members: a file contains only these, not its cluster's name.
     """
     errors = []
-    if not source.has_checksum and Override.NO_CHECKSUM not in accept:
+    if not source.original.digest.has_trailer and Override.NO_CHECKSUM not in accept:
         condition = "use one saved by etcdctl; if there is none" if source.name.kind == "file" else "to restore it"
         message = f"{source.name} has no checksum, so damage can't be detected"
         errors.append(Refused(message, remedy=Message(f"{condition}: ", Options("--accept", Override.NO_CHECKSUM))))
     if Override.OTHER_CLUSTER not in accept:
         errors += _other_cluster_errors(cluster, source, uuid, known_members)
     errors += missing_login_errors(cluster, source)
-    errors += _version_errors(cluster, source.name, source.version, source.contents.storage_version, accept)
+    errors += _version_errors(cluster, source.name, source.original.version, source.contents.storage_version, accept)
     return (*errors, *corrupt_snapshot_errors(source, accept))
 
 

@@ -92,14 +92,15 @@ def restored_quota_notes(cluster: Cluster, data: RestoredData) -> tuple[str, ...
     Raises:
         Refused: It would be full: no client could write.
     """
-    if not (data.compacted and is_near_quota(cluster, data.bytes)):
+    db_bytes = data.file.digest.bytes
+    if not (data.compacted and is_near_quota(cluster, db_bytes)):
         return ()
     needs = (
-        f"{data.source.name} needs {format_size(data.bytes)} even without its history, and the quota is "
+        f"{data.source.name} needs {format_size(db_bytes)} even without its history, and the quota is "
         f"{format_size(cluster.etcd.quota)}: the restored cluster"
     )
-    remedy = f"set etcd.quota to {format_size_setting(data.bytes / QUOTA_FULL_RATIO)} or more in the cluster file"
-    if data.bytes > cluster.etcd.quota:
+    remedy = f"set etcd.quota to {format_size_setting(db_bytes / QUOTA_FULL_RATIO)} or more in the cluster file"
+    if db_bytes > cluster.etcd.quota:
         raise Refused(f"{needs} would refuse all writes", remedy=f"{remedy}, then run this again")
     return (f"{needs} may soon refuse all writes: {remedy}",)
 

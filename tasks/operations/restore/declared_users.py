@@ -7,7 +7,6 @@ were made by hand are the snapshot's.
 
 from collections.abc import Iterator, Mapping
 from functools import cache, partial
-from pathlib import Path
 from typing import NamedTuple
 
 from tasks.base.config.secrets import Secret
@@ -33,21 +32,21 @@ class RestoredUsers(NamedTuple):
 
 
 def plan_restored_users(
-    state: ClusterState, source: RestoreSource, previous_auth: PreviousAuth | None, scratch: Path
+    state: ClusterState, source: RestoreSource, previous_auth: PreviousAuth | None
 ) -> RestoredUsers:
     """Compare the data with ``clients``; without that section, or without a difference, no bucket is replaced."""
     cluster, contents = state.cluster, source.contents
     if cluster.clients is None:
         return RestoredUsers({}, ())
     stored_hashes = dict(contents.password_users)
-    read_previous = cache(partial(read_previous_users, state, source, previous_auth, scratch))
+    read_previous = cache(partial(read_previous_users, state, source, previous_auth))
 
     def match_password(user: str, password: Secret | None) -> PasswordMatch:
         if user not in stored_hashes:
             return "none"
         return "same" if password and has_password(contents, user, password) else "other"
 
-    with BoltFile(source.path) as file:
+    with BoltFile(source.database.path) as file:
         current = read_stored_setup(file)
     changes = diff_users(cluster, state.facts, current, match_password, lambda: read_previous().roles)
 

@@ -12,7 +12,6 @@ from itertools import chain
 from pathlib import Path
 
 from tasks.base.config.cluster import Cluster
-from tasks.base.copy_id import CopyId
 from tasks.base.local.invoking_user import borrow_input_file
 from tasks.base.messages import Command, Message, Options
 from tasks.base.output.progress import emit
@@ -25,22 +24,14 @@ from tasks.data.copies.latest import (
     list_unusable_newer_data,
 )
 from tasks.data.copies.stored_copies import list_stored_copies
-from tasks.data.snapshots.capture.importing import read_file_pieces, verify_database_file
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry, newer_data_errors
-from tasks.data.snapshots.database.contents import (
-    DatabaseContents,
-    DatabaseDigest,
-    check_local_disk_space,
-    read_database_contents,
-)
+from tasks.data.snapshots.database.contents import check_local_disk_space
+from tasks.data.snapshots.database.file import Database, read_file_pieces
 from tasks.data.snapshots.database.unpacking import is_packed_file, unpack_snapshot_file
-from tasks.data.snapshots.display.snapshots import describe_rebuilt_state
-from tasks.data.snapshots.download.fetch import FetchedSnapshot
 from tasks.data.snapshots.format.manifest import ManifestMember
 from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.repository.pending_changes import open_repository_with_pending_changes
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
-from tasks.data.snapshots.verify.temporary_member import verify_database_pages
 from tasks.errors import (
     ChangesUnreadable,
     EtcdFlowsError,
@@ -51,8 +42,6 @@ from tasks.errors import (
     StoreCorrupt,
     join_remedies,
 )
-from tasks.machines.install.download import fetch_worker_tools
-from tasks.machines.parallel import ContextThreadPool
 from tasks.operations.restore.model import SnapshotChoice
 from tasks.operations.restore.source import OtherCopies, RestoreSource
 
@@ -93,7 +82,7 @@ def fetch_source(
         path = borrow_input_file(Path(choice.file), scratch)
         source_file = path if is_packed_file(path) else _copy_named_file(path, scratch)  # unpacking copies it, too
         plain_file = unpack_snapshot_file(source_file, scratch, cluster).replace(scratch / path.name)
-        return add_store_contents(cluster, read_source_file(cluster, plain_file))
+        return add_store_contents(cluster, RestoreSource(Database.from_file(plain_file).verify(cluster)))
     only_latest = choice.snapshot in ("", "latest")
     with open_repository_with_pending_changes(cluster, choice.store, only_latest=only_latest) as repository:
         return fetch_stored_source(repository, choice, accept, scratch, uuid, marks_damage=marks_damage)
@@ -114,8 +103,8 @@ def fetch_stored_source(
     emit("info", f"fetching {entry.id} ({format_size(entry.manifest.db_bytes)}) from {entry.store}")
     try:
         fetched = repository.fetch(entry, scratch / f"{entry.id}.db", marks_damage=marks_damage)
-        _check_time_is_known(fetched, choice.option)
-        return _read_fetched_source(repository, fetched)
+        _check_time_is_known(entry, fetched, choice.option)
+        return _describe_snapshot(repository, entry, fetched.verify(repository.cluster))
     except (SnapshotDamaged, StoreCorrupt) as error:
         _add_fallback(error, repository, entry, choice.option)
         raise
@@ -172,9 +161,9 @@ def find_fallback(error: EtcdFlowsError, catalogs: Sequence[Catalog], entry: Cat
     return earlier.name
 
 
-def _check_time_is_known(fetched: FetchedSnapshot, option: str) -> None:
+def _check_time_is_known(entry: CatalogEntry, fetched: Database, option: str) -> None:
     """Refuse a time for which only an earlier state is known; the operator can name that one."""
-    target, rebuilt = fetched.entry.recovery_target, fetched.rebuilt
+    target, rebuilt = entry.recovery_target, fetched.rebuilt
     if target and not target.revision and rebuilt and rebuilt.was_recorder_behind:
         known_until = format_time(rebuilt.time)
         raise Refused(
@@ -191,30 +180,16 @@ def _check_time_is_known(fetched: FetchedSnapshot, option: str) -> None:
         )
 
 
-def _read_fetched_source(repository: Repository, fetched: FetchedSnapshot) -> RestoreSource:
-    cluster, entry, path = repository.cluster, fetched.entry, fetched.path
-    with ContextThreadPool(1) as pool:  # in parallel, on two cores
-        page_check = pool.submit(verify_database_pages, path, fetch_worker_tools(cluster))
-        contents = read_database_contents(path)
+def _describe_snapshot(repository: Repository, entry: CatalogEntry, database: Database) -> RestoreSource:
     manifest = entry.manifest
     others = _describe_stores(repository.filter_by_cluster_uuid(manifest.cluster_uuid))
-    rebuilt_time = fetched.rebuilt.time if fetched.rebuilt else 0.0
-    notes = (*_note_outvoted(repository, entry), *describe_rebuilt_state(entry, fetched.rebuilt), *_access_notes(entry))
     return RestoreSource(
-        name=fetched.name,
-        path=path,
-        bytes=fetched.bytes,
-        sha256=fetched.sha256,
-        has_checksum=fetched.has_trailer,
-        revision=page_check.result().revision,
-        contents=contents,
-        taken_at=rebuilt_time or entry.as_of,
-        version=manifest.etcd_version,
+        database,
         cluster=manifest.cluster,
         uuid=manifest.cluster_uuid,
         timeline=_find_timeline_number(repository, entry),
         kubernetes_versions=manifest.kubernetes_versions,
-        notes=notes,
+        notes=(*_note_outvoted(repository, entry), *database.notes, *_access_notes(entry)),
         others=replace(others, members=others.members or manifest.members),
     )
 
@@ -305,38 +280,4 @@ def _describe_stores(repository: Repository) -> OtherCopies:
     unread_stores = tuple(store.name for store in repository.cluster.snapshots.stores if store.name not in read_stores)
     return OtherCopies(
         catalogs, unread_stores, members, tuple(list_unusable_newer_data(catalogs)), owner=repository.cluster
-    )
-
-
-def read_source_file(cluster: Cluster, path: Path, digest: DatabaseDigest | None = None) -> RestoreSource:
-    """Verify a database file on this machine, and describe it by what it contains.
-
-    Args:
-        digest: Its digest, if its checksum was compared while it was written.
-
-    Raises:
-        InputError: It can't be read, or is no database.
-        SnapshotError: It is damaged.
-    """
-    tools = fetch_worker_tools(cluster)
-    with ContextThreadPool(1) as pool:  # both read the whole file, in parallel on two cores
-        page_check = pool.submit(verify_database_pages, path, tools)
-        digest = digest or verify_database_file(path)
-        contents = read_database_contents(path)
-    return describe_source_file(path, digest, contents, page_check.result().revision)
-
-
-def describe_source_file(
-    path: Path, digest: DatabaseDigest, contents: DatabaseContents, revision: int
-) -> RestoreSource:
-    """Describe a database file on this machine that has been verified and read."""
-    return RestoreSource(
-        name=CopyId.of_file(path.name),
-        path=path,
-        bytes=digest.bytes,
-        sha256=digest.sha256,
-        has_checksum=digest.has_trailer,
-        revision=revision,
-        contents=contents,
-        taken_at=path.stat().st_mtime,
     )

@@ -20,7 +20,8 @@ from tasks.base.messages import Message
 from tasks.base.output.progress import emit
 from tasks.data.copies.data_copy import DataCopy
 from tasks.data.snapshots.database.bolt_file import BoltFile
-from tasks.data.snapshots.database.contents import append_checksum, read_database_contents
+from tasks.data.snapshots.database.contents import append_checksum
+from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.replay.log_tail import LogTail, read_logged_writes
 from tasks.data.snapshots.replay.scratch_member import replay_log
 from tasks.data.snapshots.replay.selection import Replay
@@ -105,9 +106,9 @@ def list_logged_writes(tail: LogTail, position: LogPosition, obstacle: TailObsta
     return [replace(writes, obstacle=obstacle.kind, obstacle_name=obstacle.name) if obstacle else writes]
 
 
-def get_log_position(source: RestoreSource) -> LogPosition:
-    """Return the last entry of the source's database; stored changes do not advance it."""
-    return LogPosition(source.contents.consistent_index, source.contents.term)
+def get_log_position(database: Database) -> LogPosition:
+    """Return the last entry of a database; stored changes do not advance it."""
+    return LogPosition(database.contents.consistent_index, database.contents.term)
 
 
 def apply_last_writes(
@@ -125,14 +126,14 @@ def apply_last_writes(
     Raises:
         SnapshotError: This machine lacks disk space or memory.
     """
-    position = get_log_position(source)
+    position = get_log_position(source.original)
     obstacles = {tail.where: obstacle or find_obstacle(tail, position, tails) for tail in tails}
 
     applicable_tails = [tail for tail in tails if obstacles[tail.where] is None]
     longest = max(applicable_tails, key=lambda tail: (tail.log.last_index, tail.where == source.name), default=None)
     if longest and list_logged_writes(longest, position, None):
         try:
-            source = _replay_tail(cluster, source, longest, scratch / "with-last-writes.db")
+            source = replace(source, replayed=_replay_tail(cluster, source.original, longest, scratch))
         except (TemporaryMemberFailed, SnapshotDamaged) as error:  # such an entry may be what has crashed the members
             emit("warning", Message(f"the end of the log in {longest.where} can't be applied: ", error.message))
             obstacles[longest.where] = TailObstacle("replay-failed")
@@ -143,16 +144,13 @@ def apply_last_writes(
     return source, logged
 
 
-def _replay_tail(cluster: Cluster, source: RestoreSource, tail: LogTail, target: Path) -> RestoreSource:
-    with BoltFile(source.path) as file:
+def _replay_tail(cluster: Cluster, database: Database, tail: LogTail, scratch: Path) -> Database:
+    with BoltFile(database.path) as file:
         members = dict(file.items(b"members"))
-    log = tail.log
-    indexes = range(source.contents.consistent_index + 1, log.last_index + 1)
+    log, target = tail.log, scratch / "with-last-writes.db"
+    indexes = range(database.contents.consistent_index + 1, log.last_index + 1)
     replay = Replay(log, indexes, log.entries[log.last_index].term, members, is_complete=True)
-    binaries = ensure_local_etcd_binaries(release_for_snapshot(cluster.release, source.version))
-    replay_log(replay, source.path, target, binaries)
-    contents = read_database_contents(target)
-    digest = append_checksum(target)
-    return replace(
-        source, path=target, bytes=digest.bytes, sha256=digest.sha256, contents=contents, started_with=binaries.version
-    )
+    binaries = ensure_local_etcd_binaries(release_for_snapshot(cluster.release, database.version))
+    replay_log(replay, database.path, target, binaries)
+    replayed = Database(database.name, target, database.taken_at, binaries=binaries)
+    return replace(replayed, known_contents=replayed.contents, known_digest=append_checksum(target))

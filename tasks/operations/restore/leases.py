@@ -32,7 +32,7 @@ def choose_revoked_ttl(option: str, source: RestoreSource, hosts: Iterable[HostF
     ]
     if attempts := [timeline for timeline in prepared if timeline and _has_decided_for(timeline, source)]:
         return max(attempts, key=lambda timeline: timeline.number).revoked_ttl
-    is_fresh = source.host and planned_at - source.taken_at <= FRESH_DATA_SECONDS
+    is_fresh = source.original.host and planned_at - source.original.taken_at <= FRESH_DATA_SECONDS
     return FRESH_DATA_REVOKED_TTL if is_fresh else REVOKED_TTL_BY_LEASE_OPTION[""]
 
 

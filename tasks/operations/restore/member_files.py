@@ -69,7 +69,7 @@ def build_member_files(restore: Restore, host: Host) -> MemberFiles:
             *(_read_start(data_dir, path) for path in paths),
             PaddedFile(PREPARED_RECORD_FILE, record, len(record)),
         )
-        return MemberFiles(compute_patch(restore.file, data_dir / MEMBER_DB_PATH), files)
+        return MemberFiles(compute_patch(restore.data.file.path, data_dir / MEMBER_DB_PATH), files)
 
 
 def _fetch_etcdutl(cluster: Cluster, host: Host) -> LocalEtcdBinaries:

@@ -13,6 +13,7 @@ from tasks.base.messages import Command, Message, Options, Wording
 from tasks.base.run import current_run
 from tasks.data.cluster.disk_space import required_bytes_for_data
 from tasks.data.cluster.state import ClusterState
+from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.format.manifest import is_snapshot_id
 from tasks.data.snapshots.segments.recovery_target import RECOVERY_TARGET_PREFIXES
 from tasks.errors import Refused
@@ -41,8 +42,7 @@ class RestoredData:
 
     Args:
         source: The data, as it was found.
-        sha256: The SHA-256 of the file that is copied to the hosts: the source, or a copy without its history.
-        bytes: Size of that file.
+        file: What is copied to the hosts: the source's database, or a copy without its history.
         revision: The newest revision, after the deletion of the keys that are not restored.
         keys: Number of the live keys that are restored.
         revision_bump: Added to the revision.
@@ -54,8 +54,7 @@ class RestoredData:
 
     timeline: Timeline
     source: RestoreSource
-    sha256: str
-    bytes: int
+    file: Database
     revision: int
     keys: int
     revision_bump: int
@@ -93,7 +92,7 @@ class RestoredData:
     @property
     def required_disk_bytes(self) -> int:
         """Free bytes that a host's filesystem needs: for the restored data and etcd's log."""
-        return required_bytes_for_data(self.bytes)
+        return required_bytes_for_data(self.file.digest.bytes)
 
     def data_dir(self, host: Host) -> str:
         """The new data directory on a host."""
@@ -180,8 +179,7 @@ class Restore:
 
     Args:
         state: Its cluster has all hosts of the cluster file, the etcd version for the data, and the hooks to run.
-        file: The database that every host gets, on the worker.
-        excerpt: Its excerpt, with the edits that the members get (:mod:`tasks.data.snapshots.database.excerpt`).
+        excerpt: That of the data's file, with the members' edits (:mod:`tasks.data.snapshots.database.excerpt`).
         authority: The operator's CA, without its key; None if there is none on this machine.
         source_notes: Notes for the plan about the source and its contents.
         source_comparison: The comparison of the source with the other copies, before the restore.
@@ -193,7 +191,6 @@ class Restore:
     state: ClusterState
     request: RestoreRequest
     data: RestoredData
-    file: Path
     excerpt: Path
     authority: CertificateAuthority | None = None
     source_notes: tuple[Wording, ...] = ()

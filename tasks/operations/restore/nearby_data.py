@@ -8,7 +8,6 @@ only the blocks that differ. That merely saves time: whatever a host fails to ge
 from dataclasses import dataclass, replace
 
 from tasks.base.config.cluster import Host
-from tasks.data.cluster.data_dir_reader import DataDirCopy
 from tasks.data.cluster.state import ClusterState
 from tasks.data.snapshots.verify.temporary_member import MEMBER_DB_PATH
 from tasks.machines.etcd.etcdctl import print_snapshot_script
@@ -64,12 +63,12 @@ NearbyData = OwnDatabase | RunningMember
 
 def find_nearby_data(state: ClusterState, data: RestoredData, host: Host) -> NearbyData | None:
     """Return where a host finds nearly the file that it is to get; None if only the worker has it. Pure."""
-    copy, name = data.source.unstored, data.source.host
+    listing, name = data.source.original.listing, data.source.original.host
     if name not in state.facts or data.compacted:
         return None
-    if isinstance(copy, DataDirCopy):
-        has_database = name == host.name and copy.data.database_path
-        return OwnDatabase(f"{copy.data.directory}/{copy.data.database_path}") if has_database else None
+    if listing:
+        has_database = name == host.name and listing.database_path
+        return OwnDatabase(f"{listing.directory}/{listing.database_path}") if has_database else None
     facts = state.facts[name]
     if name == host.name and facts.data_dir.is_open:
         return OwnDatabase(f"{facts.data_dir.path}/{MEMBER_DB_PATH}")

@@ -47,9 +47,9 @@ def list_restore_details(restore: Restore) -> Iterator[str]:
     """What is restored and what is lost, in revisions."""
     data, source = restore.data, restore.data.source
     owner = f" of the cluster {source.cluster}" if source.cluster not in ("", data.timeline.cluster) else ""
-    subject = f"{source.name}{owner} ({format_size(data.bytes)})"
+    subject = f"{source.name}{owner} ({format_size(data.file.digest.bytes)})"
     dated = "dated" if source.name.kind == "file" else "as of"
-    yield f"{subject}, {dated} {format_time(source.taken_at)}, at revision {data.revision}, is restored"
+    yield f"{subject}, {dated} {format_time(source.original.taken_at)}, at revision {data.revision}, is restored"
     if not data.timeline.clone:
         yield from list_loss_statements(compute_planned_loss(restore))
     if data.revision_bump:

@@ -9,7 +9,6 @@ from functools import partial
 
 from tasks.base.config.cluster import Host
 from tasks.base.output.units import format_size, plural
-from tasks.data.copies.restored_data import RestoredState
 from tasks.data.kubernetes.api_server import plan_api_check
 from tasks.data.snapshots.capture.tasks import take_snapshot
 from tasks.data.snapshots.repository.pending_changes import upload_pending_changes
@@ -73,9 +72,12 @@ def store_data_that_was_restored(restore: Restore) -> Phase:
 def _plan_source_storage(restore: Restore, *, is_due: bool) -> Phase:
     source = restore.data.source
     step = Step("", "store-source", f"write the data of {source.name} to all stores, as a snapshot")
-    steps = (step,) if is_due and source.unstored and restore.cluster.snapshots.stores else ()
+    steps = (step,) if is_due and source.name.kind == "directory" and restore.cluster.snapshots.stores else ()
     return ClusterPhase(
-        "store-source", f"store the data of {source.host or source.name}", steps, partial(store_source, restore)
+        "store-source",
+        f"store the data of {source.original.host or source.name}",
+        steps,
+        partial(store_source, restore),
     )
 
 
@@ -116,10 +118,10 @@ def copy_and_unpack(restore: Restore, meanwhile: Phase) -> Phase:
 def _copy_steps(restore: Restore, host: Host) -> Iterator[Step]:
     data = restore.data
     # The new directory is named after the time of the run, so a plan can't name it.
-    summary = f"copy {data.source.name} ({format_size(data.bytes)}) to {host.paths.data_dir}"
+    summary = f"copy {data.source.name} ({format_size(data.file.digest.bytes)}) to {host.paths.data_dir}"
     if nearby := find_nearby_data(restore.state, data, host):
         summary += f", {nearby.origin}"
-    yield Step(host.name, "push", summary, PushSnapshot(restore.file, data, nearby))
+    yield Step(host.name, "push", summary, PushSnapshot(data, nearby))
     summary, why = "unpack it into a new directory there", ""
     if data.revision_bump:
         summary += f", revisions raised by {data.revision_bump}"
@@ -247,8 +249,13 @@ def verify_kubernetes(restore: Restore) -> Phase:
 def store_previous_data(restore: Restore) -> Phase:
     """Store the members' previous data from their directories, while clients have the restored data."""
     data, request = restore.data, restore.request
-    source = RestoredState(data.source.name, data.source.revision, None if data.compacted else restore.file)
-    replacement = Replacement(data.timeline_number, source, restore.comparison, read_dirs=data.source.others.read_dirs)
+    replacement = Replacement(
+        data.timeline_number,
+        data.source.in_timeline,
+        restore.comparison,
+        database=None if data.compacted else data.file,
+        read_dirs=data.source.others.read_dirs,
+    )
     return plan_previous_data_storage(restore.state, list_data_dirs_to_store(restore), replacement, request.accept)
 
 

@@ -11,16 +11,19 @@ from pathlib import Path
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.current_cluster import use_cluster
-from tasks.base.output.progress import report_phase
+from tasks.base.output.progress import report_if_slow, report_phase
 from tasks.base.overrides import Override
 from tasks.base.run import task
-from tasks.data.cluster.data_dir_reader import DataDirCopy
 from tasks.data.cluster.fencing import members_outside_cluster_file
 from tasks.data.cluster.inspect import refresh_state
 from tasks.data.cluster.member_status import get_current_statuses, hosts_with_running_member
 from tasks.data.cluster.state import ClusterState
-from tasks.data.copies.restored_data import RestoredState, compare_named_source
+from tasks.data.copies.restored_data import compare_named_source
 from tasks.data.kubernetes.api_server import find_api_servers
+from tasks.data.snapshots.database.contents import DatabaseEdits, append_checksum, edit_database, translate_write_errors
+from tasks.data.snapshots.database.excerpt import write_excerpt
+from tasks.data.snapshots.database.file import Database
+from tasks.data.snapshots.segments.rebuild import write_compacted_copy
 from tasks.errors import EtcdFlowsError
 from tasks.machines.etcd.connect import connect_member
 from tasks.machines.etcd.connection import REQUEST_TIMEOUT_SECONDS
@@ -33,10 +36,15 @@ from tasks.machines.releases.etcd_versions import version_features
 from tasks.machines.timelines import rules
 from tasks.machines.timelines.host_timelines import known_timeline_numbers
 from tasks.machines.timelines.previous_copies import DataComparison, UnreadCopy, UnreadReason
-from tasks.machines.timelines.record import Timeline, TimelineSource, new_timeline, new_timeline_number
+from tasks.machines.timelines.record import Timeline, new_timeline, new_timeline_number
 from tasks.operations.restore.auth import check_auth_stays_enabled
 from tasks.operations.restore.checks import check_source_allowed
-from tasks.operations.restore.contents import restored_quota_notes, snapshot_contents_notes
+from tasks.operations.restore.contents import (
+    is_near_quota,
+    plan_database_changes,
+    restored_quota_notes,
+    snapshot_contents_notes,
+)
 from tasks.operations.restore.declared_users import plan_restored_users
 from tasks.operations.restore.encryption import check_api_servers_can_decrypt
 from tasks.operations.restore.fetch_source import fetch_source
@@ -46,7 +54,6 @@ from tasks.operations.restore.model import Restore, RestoredData, RestoreRequest
 from tasks.operations.restore.previous_auth import find_previous_auth, find_serving_auth
 from tasks.operations.restore.revision_bump import compute_revision_bump
 from tasks.operations.restore.select_source import compare_approved_source, select_restore_source
-from tasks.operations.restore.snapshot_file import SnapshotFile, prepare_snapshot_file
 from tasks.operations.restore.source import RestoreSource
 
 
@@ -93,41 +100,44 @@ def prepare_restore(state: ClusterState, source: RestoreSource, request: Restore
             authentication off, or is encrypted with a key that its API servers lack.
         SnapshotError: There is not enough disk space on the worker.
     """
-    release = release_for_snapshot(state.cluster.release, source.version)
+    release = release_for_snapshot(state.cluster.release, source.original.version)
     cluster = resolve_etcd_version(state.cluster, state.facts, release.version)
     state = replace(state, cluster=replace(cluster, restore=select_hooks(cluster, request)))
     check_source_allowed(state, source, request)
-    previous_auth = None if request.clone else find_previous_auth(state, source, scratch)
+    previous_auth = None if request.clone else find_previous_auth(state, source)
     if cluster.clients is None:  # otherwise, the restore enables authentication in any data
         check_auth_stays_enabled(previous_auth, source, request.accept, request.choice.option)
 
-    comparison = DataComparison() if request.clone else _compare_source(state, source, request, scratch)
+    comparison = DataComparison() if request.clone else _compare_source(state, source, request)
     members = _select_members(state, request)
     names = [host.name for host in members.hosts if host.name not in state.lost_hosts]  # its user may have been deleted
-    users = plan_restored_users(state, source, previous_auth, scratch)
+    users = plan_restored_users(state, source, previous_auth)
     planned_at = request.approval_asked_at or time.time()
     revoked_ttl = choose_revoked_ttl(request.leases, source, state.facts.values(), planned_at)
-    file = prepare_snapshot_file(cluster, source, revoked_ttl, scratch, names=names, users=users)
+    edits = plan_database_changes(source.contents, revoked_ttl, names, login=cluster.client_login)
+    if cluster.clients is not None:  # they include ours
+        edits = replace(edits, admins=(), password_admin=None, buckets=users.buckets)
+    file, excerpt = write_restored_files(cluster, source.database, edits, scratch)
+    revision = edits.revision if edits.deleted_keys else source.contents.last_record
     if not request.creates_cluster and Override.OLD_ENCRYPTION_KEY not in request.accept:
-        check_api_servers_can_decrypt(state, source, file.path, file.deleted_keys)
+        check_api_servers_can_decrypt(state, source, file.path, edits.deleted_keys)
 
     statuses = get_current_statuses(state)
     members_revision = max((status.revision for status in statuses.values()), default=0)
     bump = 0
     if version_features(cluster.release.version).bump_revision and not request.clone:
         newest_revision = max(source.others.newest_stored_revision, members_revision)
-        bump = compute_revision_bump(file.revision, newest_revision, time.time() - source.taken_at)
+        bump = compute_revision_bump(revision, newest_revision, time.time() - source.original.taken_at)
 
     data = RestoredData(
-        timeline=_define_timeline(state, members, source, file, bump, revoked_ttl, request),
+        timeline=_define_timeline(state, members, source, revision + bump if bump else 0, revoked_ttl, request),
         source=source,
-        sha256=file.sha256,
-        bytes=file.bytes,
-        revision=file.revision,
-        keys=file.keys,
+        file=file,
+        revision=revision,
+        keys=source.contents.keys - len(edits.deleted_keys),
         revision_bump=bump,
         revoked_ttl=revoked_ttl,
-        compacted=file.compacted,
+        compacted=file is not source.database,
         lost_hosts=state.lost_hosts,
         creates_cluster=request.creates_cluster,
     )
@@ -138,8 +148,7 @@ def prepare_restore(state: ClusterState, source: RestoreSource, request: Restore
         state,
         request,
         data,
-        file.path,
-        file.excerpt,
+        excerpt,
         authority=load_ca_without_key(cluster),
         source_notes=(*source.notes, *contents_notes, *users.notes, *restored_quota_notes(cluster, data)),
         source_comparison=comparison,
@@ -147,6 +156,25 @@ def prepare_restore(state: ClusterState, source: RestoreSource, request: Restore
         planned_at=time.time(),
         previous_auth=previous_auth,
     )
+
+
+def write_restored_files(
+    cluster: Cluster, database: Database, edits: DatabaseEdits, scratch: Path
+) -> tuple[Database, Path]:
+    """Return the file for the hosts, and its edited excerpt. It is the source, unless its history would fill the quota.
+
+    Raises:
+        SnapshotError: There is not enough disk space.
+    """
+    with translate_write_errors(scratch), report_if_slow(f"preparing {database.path.name} for the restore"):
+        if is_near_quota(cluster, database.digest.bytes):
+            # A member's data, which is still to be stored as it is, has a directory of its own.
+            target = database.path if database.path.parent == scratch else scratch / "prepared.db"
+            write_compacted_copy(database.path, target)
+            database = Database(database.name, target, database.taken_at, known_digest=append_checksum(target))
+        excerpt = write_excerpt(database.path, scratch)
+        edit_database(excerpt, edits)
+    return database, excerpt
 
 
 def _count_current_keys(state: ClusterState) -> int | None:
@@ -178,13 +206,12 @@ def _select_members(state: ClusterState, request: RestoreRequest) -> Cluster:
     return state.cluster
 
 
-def _compare_source(
-    state: ClusterState, source: RestoreSource, request: RestoreRequest, scratch: Path
-) -> DataComparison:
+def _compare_source(state: ClusterState, source: RestoreSource, request: RestoreRequest) -> DataComparison:
     """Compare the data with the other copies, unless that was done to choose it."""
-    others, restored = source.others, RestoredState(source.name, source.revision, source.path)
-    source_dir = source.unstored if isinstance(source.unstored, DataDirCopy) else None
-    comparison = others.comparison or compare_named_source(state, restored, others.catalogs, source_dir, scratch)
+    others, source_dir = source.others, source.original if source.original.listing else None
+    comparison = others.comparison or compare_named_source(
+        state, source.in_timeline, source.database, others.catalogs, source_dir
+    )
     if request.creates_cluster:  # what its hosts lack says nothing about members on other machines
         names = [member.name for member in others.members if member.name] or ["the previous members"]
         are_reinstalled = others.members and not members_outside_cluster_file(state.cluster, others.members)
@@ -208,21 +235,19 @@ def _define_timeline(
     state: ClusterState,
     members: Cluster,
     source: RestoreSource,
-    file: SnapshotFile,
-    revision_bump: int,
+    first_revision: int,
     revoked_ttl: int,
     request: RestoreRequest,
 ) -> Timeline:
     known_numbers = {*known_timeline_numbers(state.facts.values()), source.timeline}
     cluster_uuid = "" if request.clone else find_cluster_uuid(state.cluster, state.facts) or source.uuid
-    name = source.name
     return new_timeline(
         members,
         new_timeline_number(datetime.now(UTC), known_numbers),
         cluster_uuid or str(uuid.uuid4()),
         secrets.token_hex(8),
-        TimelineSource(name.kind, name.in_timeline, source.timeline, source.revision, bool(source.applied_logs)),
-        first_revision=file.revision + revision_bump if revision_bump else 0,
+        source.in_timeline,
+        first_revision=first_revision,
         revoked_ttl=revoked_ttl,
         clone=request.clone,
         requested_by=request.requested_by,

@@ -5,7 +5,6 @@ A source that can't be read shows nothing: a restore must not depend on it.
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from pathlib import Path
 from typing import NamedTuple
 
 from tasks.base.config.cluster import Cluster, Host
@@ -15,11 +14,10 @@ from tasks.base.output.progress import emit
 from tasks.data.clients.stored_users import StoredUsers, read_stored_users
 from tasks.data.cluster.state import ClusterState, data_dir_timeline_number, unmanaged_timeline_number
 from tasks.data.snapshots.capture.remote_database import open_remote_database
-from tasks.data.snapshots.capture.tasks import SavedSnapshot
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry
 from tasks.data.snapshots.database.bolt_file import BoltFile
 from tasks.data.snapshots.database.contents import read_auth_status
-from tasks.data.snapshots.repository import reopen_repository
+from tasks.data.snapshots.repository import open_stored_database
 from tasks.data.snapshots.verify.temporary_member import MEMBER_DB_PATH
 from tasks.errors import EtcdFlowsError
 from tasks.machines.etcd.members import UNUSED_AUTH, AuthStatus
@@ -30,14 +28,14 @@ from tasks.operations.restore.source import RestoreSource
 from tasks.operations.restore.stored_auth import find_newest_snapshot, read_auth_of_changes, select_stored_auth
 
 
-def find_previous_auth(state: ClusterState, source: RestoreSource, scratch: Path) -> PreviousAuth | None:
+def find_previous_auth(state: ClusterState, source: RestoreSource) -> PreviousAuth | None:
     """Find the newest status anywhere; None if nothing shows it."""
     serving = find_serving_auth(state)
     if serving and serving.status != UNUSED_AUTH:  # otherwise the members may have been emptied, or reset
         return serving
     on_members = [serving] if serving else _read_data_dirs(state, source)
     may_download = not on_members and not source.contents.auth_enabled
-    return select_newest_auth(on_members, _read_stores(source, scratch, may_download=may_download))
+    return select_newest_auth(on_members, _read_stores(source, may_download=may_download))
 
 
 def find_serving_auth(state: ClusterState) -> PreviousAuth | None:
@@ -50,21 +48,19 @@ def find_serving_auth(state: ClusterState) -> PreviousAuth | None:
     return select_newest_auth(reported, None)
 
 
-def read_previous_users(
-    state: ClusterState, source: RestoreSource, previous: PreviousAuth | None, scratch: Path
-) -> StoredUsers:
+def read_previous_users(state: ClusterState, source: RestoreSource, previous: PreviousAuth | None) -> StoredUsers:
     """Return the users as of the newest known status; none if no readable copy is as new as that."""
 
     def list_copies(timeline: int) -> Iterator[StoredUsers | None]:
         if source.timeline == timeline:
-            with BoltFile(source.path) as file:
+            with BoltFile(source.database.path) as file:
                 yield read_stored_users(file)
         for directory in _read_each_data_dir(state, source, read_stored_users):
             if directory.timeline == timeline:
                 yield directory.content
         owner, newest = source.others.owner, find_newest_snapshot(source.others.catalogs)
         if owner and newest and newest.manifest.timeline and newest.manifest.timeline.number == timeline:
-            yield _read_snapshot(owner, source.others.catalogs, newest, scratch, read_stored_users)
+            yield _read_snapshot(owner, source.others.catalogs, newest, read_stored_users)
 
     # Revisions of users can be compared only within a timeline. A member that refuses our requests shows none.
     if previous and previous.status.revision:
@@ -91,9 +87,7 @@ def _read_each_data_dir[T](
 ) -> list[_DirectoryContent[T]]:
     """Read a few pages of each database that is in use; from its copy on this machine, if there is one."""
     unmanaged = unmanaged_timeline_number(state.facts.values())
-    local_databases = {copy.data.where: copy.database for copy in source.others.read_dirs}
-    if isinstance(source.unstored, SavedSnapshot):
-        local_databases[source.name] = source.unstored.path
+    local_databases = {copy.name: copy.path for copy in (*source.others.read_dirs, source.original)}
 
     def read(host: Host) -> _DirectoryContent[T] | None:
         facts = state.facts[host.name]
@@ -117,7 +111,7 @@ def _read_each_data_dir[T](
     return [content for content in contents.values() if content]
 
 
-def _read_stores(source: RestoreSource, scratch: Path, *, may_download: bool) -> PreviousAuth | None:
+def _read_stores(source: RestoreSource, *, may_download: bool) -> PreviousAuth | None:
     """Return the status at the end of the stored changes, or else in the newest snapshot.
 
     Args:
@@ -131,20 +125,18 @@ def _read_stores(source: RestoreSource, scratch: Path, *, may_download: bool) ->
     if newest.id == source.name.snapshot_id:
         in_snapshot = AuthStatus(source.contents.auth_enabled, source.contents.auth_revision)
     elif in_snapshot is None and in_changes is None and may_download:
-        in_snapshot = _read_snapshot(owner, catalogs, newest, scratch, read_auth_status)
+        in_snapshot = _read_snapshot(owner, catalogs, newest, read_auth_status)
     return select_stored_auth(newest, in_snapshot, in_changes)
 
 
 def _read_snapshot[T](
-    owner: Cluster, catalogs: Sequence[Catalog], entry: CatalogEntry, scratch: Path, read_file: Callable[[BoltFile], T]
+    owner: Cluster, catalogs: Sequence[Catalog], entry: CatalogEntry, read_file: Callable[[BoltFile], T]
 ) -> T | None:
     emit("info", f"fetching {entry.id}, the newest snapshot, to see who had access")
-    path = scratch / f"newest-{entry.id}.db"
-    try:
-        with suppress(EtcdFlowsError), reopen_repository(owner, catalogs) as repository:
-            repository.fetch(entry, path)
-            with BoltFile(path) as file:
-                return read_file(file)
-        return None
-    finally:
-        path.unlink(missing_ok=True)
+    with (
+        suppress(EtcdFlowsError),
+        open_stored_database(owner, catalogs, entry) as database,
+        BoltFile(database.path) as file,
+    ):
+        return read_file(file)
+    return None

@@ -19,7 +19,6 @@ from tasks.base.copy_id import CopyId
 from tasks.base.messages import Command, Message
 from tasks.base.output.progress import emit
 from tasks.base.overrides import Override
-from tasks.data.cluster.data_dir_reader import DataDirReader
 from tasks.data.cluster.needs import check_any_store_accepts_objects
 from tasks.data.cluster.safety_snapshot import (
     not_stored_error,
@@ -28,9 +27,9 @@ from tasks.data.cluster.safety_snapshot import (
     warn_if_not_required,
 )
 from tasks.data.cluster.state import ClusterState, data_dir_timeline_number, unmanaged_timeline_number
+from tasks.data.copies.preserve import preserve_database
 from tasks.data.snapshots.capture.data_dir_copy import list_remote_data_dir
-from tasks.data.snapshots.capture.tasks import SavedSnapshot
-from tasks.data.snapshots.capture.upload import build_backup_request, open_upload_target
+from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.format.manifest import SnapshotKind
 from tasks.data.snapshots.verify.temporary_member import MEMBER_DISK_OVERHEAD_BYTES, local_scratch_directory
 from tasks.errors import EtcdFlowsError, InputError, PkiError, StoreError, raise_if_errors
@@ -55,7 +54,6 @@ from tasks.operations.restore.previous_snapshots import (
     Replacement,
     describe_interrupted_replacement,
     group_equal_members,
-    list_kubernetes_versions,
     store_previous_data_dirs,
 )
 
@@ -116,11 +114,11 @@ def list_data_dirs_to_store(restore: Restore) -> list[PreviousDataDir]:
 
 def find_kept_source_dir(restore: Restore) -> PreviousDataDir | None:
     """Return the directory in use that still has the data to restore after the stop; None if there is none. Pure."""
-    source = restore.data.source
+    source = restore.data.source.original
     facts, state_file = restore.state.facts.get(source.host), restore.previous_state_files.get(source.host)
     if facts is None or state_file is None or source.name.path != facts.data_dir.path:
         return None
-    if isinstance(source.unstored, SavedSnapshot) and not facts.data_dir.is_open:
+    if source.listing is None and not facts.data_dir.is_open:
         return None
     return PreviousDataDir(source.host, state_file.data_dir)
 
@@ -165,7 +163,9 @@ def _describe_origin(restore: Restore, name: str, snapshot_id: str) -> RestoredO
     return RestoredOrigin(
         name,
         snapshot=source.name if is_in_own_stores else snapshot_id,
-        time=None if source.name.kind == "file" else source.taken_at,  # the date of a file may be that of a copy
+        time=None
+        if source.name.kind == "file"
+        else source.original.taken_at,  # the date of a file may be that of a copy
         dropped_leases=list_revoked_leases(source.contents, restore.data.revoked_ttl),
         auth_loss=find_auth_loss(restore.previous_auth, source, enables_auth=restore.cluster.clients is not None),
     )
@@ -224,8 +224,9 @@ def store_members_without_files(restore: Restore, context: RunContext) -> None:
                 snapshot = store_or_save_snapshot(member, timeline, PREVIOUS_DATA_REASON, superseded_by=number)
             except EtcdFlowsError as error:
                 raise not_stored_error(error) from error
-            if isinstance(snapshot, SavedSnapshot):
-                stored_by_group[group] = StoredDataDir(str(snapshot.path), revision=snapshot.facts.revision_min)
+            if isinstance(snapshot, Database):
+                revision = snapshot.facts.revision_min if snapshot.facts else 0
+                stored_by_group[group] = StoredDataDir(str(snapshot.path), revision=revision)
             else:
                 stored_by_group[group] = StoredDataDir(snapshot.id, revision=snapshot.revision_min)
         context.outcome.stored_data_dirs[copy.host] = stored_by_group[group]
@@ -237,24 +238,22 @@ def store_source(restore: Restore, context: RunContext) -> None:
     If that fails, only warn: the restore changes no existing directory, and gives the data to every host.
     """
     state, source, number = restore.state, restore.data.source, restore.data.timeline_number
-    cluster, versions, reason = state.cluster, list_kubernetes_versions(state), "the data that was restored"
+    database = source.original
+    if database.listing is None:
+        database = replace(database, timeline=state.find_timeline(source.timeline))
+    kind: SnapshotKind = "safety" if database.has_whole_log else "imported"
     try:
-        if isinstance(source.unstored, SavedSnapshot):
-            timeline = timeline_to_sign(cluster, state.facts, state.find_timeline(source.timeline))
-            request = replace(build_backup_request(cluster, timeline, "safety", reason), superseded_by=number)
-            with open_upload_target(cluster, versions) as target:
-                context.outcome.source_snapshot = source.unstored.store(request, target)
-        elif source.unstored:
-            kind: SnapshotKind = "safety" if source.unstored.has_whole_log else "imported"
-            with local_scratch_directory() as scratch:
-                reader = DataDirReader(cluster, state.facts, scratch, reason, kubernetes_versions=versions)
-                context.outcome.source_snapshot = reader.store_as_snapshot(source.unstored, kind, superseded_by=number)
+        reason = "the data that was restored"
+        context.outcome.source_snapshot = preserve_database(state, database, reason, kind, superseded_by=number)
     except (StoreError, InputError, PkiError) as error:
         emit("warning", Message("the data is restored without being stored as a snapshot: ", error.message))
     source_dir, directories = find_kept_source_dir(restore), list_data_dirs_to_store(restore)
     # Otherwise, the note is removed when the host's other directories are stored.
-    if source_dir and source.host not in {*context.outcome.lost_hosts, *(directory.host for directory in directories)}:
-        _remove_note(source.host, context)
+    if source_dir and database.host not in {
+        *context.outcome.lost_hosts,
+        *(directory.host for directory in directories),
+    }:
+        _remove_note(database.host, context)
 
 
 def plan_note(state: ClusterState, host: Host, directories: Collection[PreviousDataDir]) -> Step | None:

@@ -8,7 +8,7 @@ import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
-from functools import cached_property, partial
+from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
 
@@ -16,7 +16,7 @@ from tasks.base.config.cluster import Host
 from tasks.base.copy_id import CopyId
 from tasks.base.messages import NO_CLUSTER, Command, Message
 from tasks.base.output.progress import emit
-from tasks.data.cluster.data_dir_reader import DataDirCopy, DataDirReader
+from tasks.data.cluster.data_dir_reader import DataDirReader
 from tasks.data.cluster.state import ClusterState
 from tasks.data.copies.common_revision import CommonRevision
 from tasks.data.copies.containment import Containment, Purpose, contains
@@ -24,21 +24,20 @@ from tasks.data.copies.data_copy import DataCopy
 from tasks.data.copies.hash_readers import HashReader, add_hashes_for, open_hash_reader
 from tasks.data.copies.host_copies import describe_members, describe_read_data_dir, explain_unreadable_dir
 from tasks.data.copies.inventory import Inventory
+from tasks.data.copies.preserve import preserve_database
 from tasks.data.copies.restored_data import (
-    RestoredState,
     SourceComparer,
     has_backup_data,
     open_source_comparer,
     to_compared_copy,
 )
 from tasks.data.copies.stored_copies import StoredCopies, list_stored_copies
-from tasks.data.kubernetes.api_server import find_api_servers
 from tasks.data.snapshots.capture.remote_database import read_remote_database_revision
+from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.repository import open_repository
 from tasks.data.snapshots.verify.temporary_member import local_scratch_directory
 from tasks.errors import EtcdFlowsError, InputError, SnapshotDamaged
 from tasks.machines.hosts.facts import DataDir
-from tasks.machines.hosts.static_pods import sort_kubernetes_versions
 from tasks.machines.parallel import in_thread, run_on_hosts
 from tasks.machines.ssh.shell import open_shell
 from tasks.machines.timelines.host_timelines import get_data_dir_timeline
@@ -51,7 +50,7 @@ from tasks.machines.timelines.previous_copies import (
     UnreadReason,
 )
 from tasks.machines.timelines.record import Timeline, TimelineSource, timeline_start_time
-from tasks.operations.restore.last_writes import LogPosition, TailObstacle, list_logged_writes
+from tasks.operations.restore.last_writes import TailObstacle, get_log_position, list_logged_writes
 
 PREVIOUS_DATA_REASON = "before a restore"
 
@@ -76,14 +75,16 @@ class Replacement:
         timeline_number: The number of the timeline that it has created.
         comparison: The comparison of its data with the other copies, as far as they were compared before it.
         was_interrupted: Whether another run has made that comparison, so that its result is unknown.
+        database: Its data with the history; None if this machine does not have that.
         read_dirs: The directories that were copied to this machine before it.
     """
 
     timeline_number: int
-    source: RestoredState
+    source: TimelineSource
     comparison: DataComparison
     was_interrupted: bool = False
-    read_dirs: tuple[DataDirCopy, ...] = ()
+    database: Database | None = None
+    read_dirs: tuple[Database, ...] = ()
 
 
 class ReadPreviousData(NamedTuple):
@@ -101,15 +102,14 @@ class _ReadMember(NamedTuple):
     """
 
     copy: DataCopy
-    read_dir: DataDirCopy
+    read_dir: Database
     followers: tuple[ComparedCopy, ...]
 
 
 def describe_interrupted_replacement(state: ClusterState, directories: Sequence[PreviousDataDir]) -> Replacement:
     """Describe the restore of the current timeline, which has not stored these directories. Pure."""
     timeline = state.find_timeline(state.current_timeline_number)
-    origin = timeline.source if timeline else TimelineSource("empty")
-    source = RestoredState(CopyId(origin.name), origin.revision)
+    source = timeline.source if timeline else TimelineSource("empty")
     noted_hosts = {directory.host for directory in directories}
     unread = [UnreadCopy(directory.name, "not-read") for directory in directories]
     other_names = [host.name for host in state.cluster.hosts if host.name not in noted_hosts]
@@ -137,12 +137,6 @@ def _explain_missing_note(state: ClusterState, name: str) -> UnreadReason:
 def _is_of_current_timeline(state: ClusterState, directory: DataDir) -> bool:
     timeline = get_data_dir_timeline(directory)
     return timeline is not None and timeline.number == state.current_timeline_number
-
-
-def list_kubernetes_versions(state: ClusterState) -> tuple[str, ...]:
-    """Return the versions of the API servers on the members' hosts, for a manifest; none unless all are known. Pure."""
-    versions = [pod.version for pod in find_api_servers(state.cluster, state.facts).values() if pod.version]
-    return sort_kubernetes_versions(versions) if len(versions) == len(state.cluster.hosts) else ()
 
 
 def group_equal_members(
@@ -192,10 +186,7 @@ class _PreviousDataRun:
 
     @cached_property
     def reader(self) -> DataDirReader:
-        cluster, facts, versions = self.state.cluster, self.state.facts, list_kubernetes_versions(self.state)
-        return DataDirReader(
-            cluster, facts, self.scratch, PREVIOUS_DATA_REASON, [*self.replacement.read_dirs], versions
-        )
+        return DataDirReader(self.state.cluster, self.state.facts, self.scratch, [*self.replacement.read_dirs])
 
     @cached_property
     def stored(self) -> StoredCopies:
@@ -207,7 +198,9 @@ class _PreviousDataRun:
         groups = group_equal_members(directories, self.earlier)
         members = [member for member in map(self._read_furthest, groups) if member]
         backups = self.earlier.backups
-        with open_source_comparer(self.state, self.replacement.source, self.stored, self.scratch) as comparer:
+        with open_source_comparer(
+            self.state, self.replacement.source, self.replacement.database, self.stored
+        ) as comparer:
             if self.replacement.was_interrupted:
                 backups = self._compare_earlier_snapshots(comparer)
             remaining = sorted(members, key=lambda member: _rank_newest_first(member.copy))
@@ -277,7 +270,7 @@ class _PreviousDataRun:
         revisions, _ = run_on_hosts(self.state.cluster.with_only_hosts(paths).hosts, in_thread(read_revision))
         return {directory: revisions[directory.host] for directory in group if directory.host in revisions}
 
-    def _copy(self, directory: PreviousDataDir) -> DataDirCopy | None:
+    def _copy(self, directory: PreviousDataDir) -> Database | None:
         """Copy a directory to this machine.
 
         The result is None if it can't be read, or if its member was stored before it was stopped, and it has nothing
@@ -297,13 +290,13 @@ class _PreviousDataRun:
         except EtcdFlowsError as error:
             self.errors.append(error)
             return None
-        if read_dir.status.revision <= stored_revision:
+        if read_dir.contents.revision <= stored_revision:
             return None
         if read_dir.problem:
             self.unread.append(UnreadCopy(directory.name, read_dir.problem))
         return read_dir
 
-    def _describe(self, directory: PreviousDataDir, read_dir: DataDirCopy) -> DataCopy:
+    def _describe(self, directory: PreviousDataDir, read_dir: Database) -> DataCopy:
         state = self.state
         members = describe_members(state, state.statuses, state.views, 0.0)
         number = read_dir.timeline.number if read_dir.timeline else state.member(directory.host).runs
@@ -326,7 +319,7 @@ class _PreviousDataRun:
         """
         newest, history = members[0].copy, [members[0]]
         inventory = self.stored.take_inventory(datetime.now(UTC), [newest])
-        with open_hash_reader(partial(self.reader.serve, members[0].read_dir), newest.hash) as read_hash:
+        with open_hash_reader(self.state.cluster, members[0].read_dir, newest.hash) as read_hash:
             for member in members[1:]:
                 if contains(add_hashes_for(newest, read_hash, member.copy), member.copy, Purpose.SKIP_STORING):
                     history.append(member)
@@ -360,7 +353,7 @@ class _PreviousDataRun:
             if is_of_restore and contains(snapshot, member.copy, Purpose.SKIP_STORING):
                 return snapshot.name
         try:
-            snapshot_id = self.reader.store_as_snapshot(member.read_dir, superseded_by=number)
+            snapshot_id = preserve_database(self.state, member.read_dir, PREVIOUS_DATA_REASON, superseded_by=number)
         except EtcdFlowsError as error:
             self.errors.append(error)
             return ""
@@ -369,8 +362,7 @@ class _PreviousDataRun:
 
     def _list_logged_writes(self, history: Sequence[_ReadMember]) -> None:
         """The snapshot has only the entries that a member knew to be committed."""
-        status = history[0].read_dir.status
-        position = LogPosition(status.raft_index, status.raft_term)
+        position = get_log_position(history[0].read_dir)
         for member in history:
             tail = member.read_dir.tail
             if tail and tail.applied_index:

@@ -75,7 +75,7 @@ def _is_created_as_requested(state: ClusterState, timeline: Timeline, owner: Clu
 
 def _is_id_of(selector: str, source: TimelineSource) -> bool:
     """Whether an id, its end or its start, perhaps with ``@REVISION``, name this data."""
-    named, restored = CopyId(selector), CopyId(source.name)
+    named, restored = CopyId(selector), source.copy_id
     if source.kind != "snapshot" or source.has_logged_writes:
         return False
     has_revision = named.revision_text in (restored.revision_text, str(source.revision))

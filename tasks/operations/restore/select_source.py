@@ -13,7 +13,7 @@ from tasks.base.messages import Message, Options
 from tasks.base.output.progress import emit
 from tasks.base.output.units import plural
 from tasks.base.overrides import Override
-from tasks.data.cluster.data_dir_reader import DataDirCopy, DataDirReader
+from tasks.data.cluster.data_dir_reader import DataDirReader
 from tasks.data.cluster.state import UNMANAGED_TIMELINE, ClusterState
 from tasks.data.copies.data_copy import DataCopy
 from tasks.data.copies.host_copies import describe_read_data_dir, read_running_members
@@ -23,6 +23,7 @@ from tasks.data.copies.restore_choice import RestoreSurvey, choose_data_to_resto
 from tasks.data.copies.restored_data import compare_only_head
 from tasks.data.copies.survey import CopySurvey
 from tasks.data.snapshots.catalog import Catalog, find_named_snapshot
+from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.database.unpacking import is_packed_file
 from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.repository.pending_changes import open_repository_with_pending_changes
@@ -31,14 +32,7 @@ from tasks.health.advice.newest_backup import summarize_backups
 from tasks.health.advice.restore import build_salvage_command, list_other_sources
 from tasks.machines.install.identity import find_cluster_uuid
 from tasks.machines.timelines.previous_copies import UnreadCopy
-from tasks.operations.restore.fetch_source import (
-    add_store_contents,
-    describe_source_file,
-    fetch_source,
-    fetch_stored_source,
-    find_fallback,
-    read_source_file,
-)
+from tasks.operations.restore.fetch_source import add_store_contents, fetch_source, fetch_stored_source, find_fallback
 from tasks.operations.restore.last_writes import (
     TailObstacle,
     apply_last_writes,
@@ -113,7 +107,7 @@ def _fetch_newest_data(
         if source is None:
             continue
         if head.is_stored:  # only now is there a file to compare
-            inventory = survey.compare_with_contents(head.name, source.path)
+            inventory = survey.compare_with_contents(head.name, source.database)
         if [other.name for other in inventory.heads] == [head.name]:
             return _complete_newest_data(source, survey, inventory)
 
@@ -150,7 +144,7 @@ def compare_approved_source(state: ClusterState, source: RestoreSource, scratch:
     if approved is None or inventory.heads_missing_from(approved.name):
         return source
     if (head := inventory.containers[approved]).is_stored:
-        inventory = survey.compare_with_contents(head.name, source.path)
+        inventory = survey.compare_with_contents(head.name, source.database)
     if inventory.outvoted or [other.name for other in inventory.heads] != [head.name]:
         return source
     return _complete_newest_data(source, survey, inventory)
@@ -254,7 +248,7 @@ def _fetch_named_data_dir(state: ClusterState, location: CopyId, scratch: Path) 
     read_dir = copy_named_data_dir(state, location, reader)
     source = add_store_contents(state.cluster, _describe_data_dir(state, read_dir))
     source = replace(source, others=replace(source.others, read_dirs=(read_dir,)))
-    if read_dir.tail and list_logged_writes(read_dir.tail, get_log_position(source), None):
+    if read_dir.tail and list_logged_writes(read_dir.tail, get_log_position(read_dir), None):
         return _complete_named_data(state, source, describe_read_data_dir(read_dir, source.timeline), scratch)
     return source
 
@@ -262,7 +256,7 @@ def _fetch_named_data_dir(state: ClusterState, location: CopyId, scratch: Path) 
 def _complete_named_data(state: ClusterState, source: RestoreSource, data: DataCopy, scratch: Path) -> RestoreSource:
     """Add the last writes to a member's data. Only all other copies of its etcd cluster show whether they count."""
     survey = _start_survey(state, source.others.catalogs, scratch)
-    survey.copies.read_dirs |= {read_dir.data.where: read_dir for read_dir in source.others.read_dirs}
+    survey.copies.read_dirs |= {read_dir.name: read_dir for read_dir in source.others.read_dirs}
     try:
         for copy in survey.copies.take_inventory().containers:
             if copy.kind == "directory" and copy.cluster_id == data.cluster_id and not copy.is_left_behind:
@@ -276,24 +270,11 @@ def _complete_named_data(state: ClusterState, source: RestoreSource, data: DataC
     return replace(source, others=replace(source.others, logged=tuple(logged), unread_logs=unread_logs))
 
 
-def _describe_data_dir(state: ClusterState, read_dir: DataDirCopy) -> RestoreSource:
+def _describe_data_dir(state: ClusterState, read_dir: Database) -> RestoreSource:
     """Describe a data directory that was copied to this machine; verify its database unless the replay has."""
-    note = f"{read_dir.data.where}: read from a copy of the data directory"
+    note = f"{read_dir.name}: read from a copy of the data directory"
     if not read_dir.has_whole_log:
         note += ", without its write-ahead log, or without the end of it"
-    if read_dir.digest:
-        contents = read_dir.contents
-        source = describe_source_file(read_dir.database, read_dir.digest, contents, contents.last_record)
-    else:
-        source = read_source_file(state.cluster, read_dir.database)
-    return replace(
-        source,
-        name=read_dir.data.where,
-        taken_at=read_dir.data.last_write_time,
-        version=read_dir.binaries.version,
-        started_with=read_dir.binaries.version if read_dir.hashkv else "",
-        cluster=state.cluster.name,
-        timeline=read_dir.timeline.number if read_dir.timeline else 0,
-        notes=(note,),
-        unstored=read_dir,
-    )
+        read_dir = read_dir.verify(state.cluster)
+    timeline = read_dir.timeline.number if read_dir.timeline else 0
+    return RestoreSource(read_dir, state.cluster.name, timeline=timeline, notes=(note,))

@@ -1,19 +1,18 @@
-"""What a restore has fetched: a verified database file on the worker, and what is known about it.
+"""What a restore has fetched: a verified database on the worker, and what is known about the other copies.
 
 It is the same for ``--plan`` and for the run.
 """
 
 from dataclasses import dataclass, field
-from pathlib import Path
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.copy_id import CopyId
-from tasks.data.cluster.data_dir_reader import DataDirCopy
-from tasks.data.snapshots.capture.tasks import SavedSnapshot
 from tasks.data.snapshots.catalog import Catalog, UnusableNewerData
 from tasks.data.snapshots.database.contents import DatabaseContents
+from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.format.manifest import ManifestMember
 from tasks.machines.timelines.previous_copies import DataComparison, LoggedWrites, UnreadCopy
+from tasks.machines.timelines.record import TimelineSource
 
 
 @dataclass(frozen=True)
@@ -36,7 +35,7 @@ class OtherCopies:
     unread_stores: tuple[str, ...] = ()
     members: tuple[ManifestMember, ...] = ()
     unusable_data: tuple[UnusableNewerData, ...] = ()
-    read_dirs: tuple[DataDirCopy, ...] = field(default=(), repr=False)
+    read_dirs: tuple[Database, ...] = field(default=(), repr=False)
     comparison: DataComparison | None = None
     logged: tuple[LoggedWrites, ...] | None = None
     unread_logs: tuple[UnreadCopy, ...] = ()
@@ -53,45 +52,49 @@ class RestoreSource:
     """The data to restore.
 
     Args:
-        path: The database, with the last writes of a member's log if they are restored. ``bytes``, ``sha256`` and
-            ``contents`` are those of this file.
-        has_checksum: Whether the file ends with etcd's own checksum, which was verified.
-        revision: The newest one that is known to be committed; other copies are compared up to it.
-        taken_at: Unix time of its state; for a file, when it was written.
-        version: The version of etcd; empty if unknown.
+        original: As it was read, and verified. The restore stores it if it is a member's data.
         cluster: Name of its cluster; empty if unknown.
         uuid: The UUID that etcd-flows has assigned to that cluster; empty if unknown.
         timeline: Number of its timeline; 0 if unknown.
         kubernetes_versions: The versions of Kubernetes, as in a manifest; empty if unknown.
-        started_with: The version of etcd that this run has started on this very file; empty for none.
         notes: Notes for the plan.
-        unstored: A member's data as it was read, which the restore stores; None for a snapshot or a file.
+        replayed: A copy with the last writes of a member's log; None unless there are such, and they are restored.
     """
 
-    name: CopyId
-    path: Path
-    bytes: int
-    sha256: str
-    has_checksum: bool
-    revision: int
-    contents: DatabaseContents = field(repr=False)
-    taken_at: float
-    version: str = ""
+    original: Database
     cluster: str = ""
     uuid: str = ""
     timeline: int = 0
     kubernetes_versions: tuple[str, ...] = ()
-    started_with: str = ""
     notes: tuple[str, ...] = ()
-    unstored: SavedSnapshot | DataDirCopy | None = field(default=None, repr=False)
+    replayed: Database | None = None
     others: OtherCopies = field(default_factory=OtherCopies)
 
     @property
-    def host(self) -> str:
-        """Name of the host whose member or directory it was read from; empty if it is from elsewhere."""
-        if isinstance(self.unstored, DataDirCopy):
-            return self.unstored.data.host
-        return self.name.host if self.unstored else ""
+    def name(self) -> CopyId:
+        """The name of the copy that it is from."""
+        return self.original.name
+
+    @property
+    def database(self) -> Database:
+        """The data with all writes that are restored."""
+        return self.replayed or self.original
+
+    @property
+    def contents(self) -> DatabaseContents:
+        """What is restored, before leases and users are edited."""
+        return self.database.contents
+
+    @property
+    def revision(self) -> int:
+        """The newest revision that is known to be committed; other copies are compared up to it."""
+        return self.original.contents.last_record
+
+    @property
+    def in_timeline(self) -> TimelineSource:
+        """The source as a timeline records it."""
+        name = self.name
+        return TimelineSource(name.kind, name.in_timeline, self.timeline, self.revision, bool(self.applied_logs))
 
     @property
     def applied_logs(self) -> list[LoggedWrites]:

@@ -9,7 +9,7 @@ from tasks.base.output.progress import emit
 from tasks.base.overrides import Override
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry
 from tasks.data.snapshots.database.contents import read_database_auth
-from tasks.data.snapshots.download.fetch import FetchedSnapshot
+from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.format.manifest import IMPORTED_KINDS
 from tasks.data.snapshots.repository import reopen_repository
 from tasks.data.snapshots.segments.files import segment_sort_key
@@ -19,7 +19,7 @@ from tasks.operations.restore.auth import AuthPlace, PreviousAuth
 
 
 def check_file_keeps_auth(
-    owner: Cluster, catalogs: Sequence[Catalog], fetched: FetchedSnapshot, accept: Collection[str]
+    owner: Cluster, catalogs: Sequence[Catalog], fetched: Database, accept: Collection[str]
 ) -> None:
     """Refuse to hand out data without authentication, if the cluster file or the newest stored state has it.
 

@@ -38,7 +38,7 @@ def describe_restored_data(restore: Restore, age: str = "") -> str:
     """
     source = restore.data.source
     text = "a file dated" if source.name.kind == "file" else "the state of"
-    text += f" {format_time(source.taken_at)}{age}"
+    text += f" {format_time(source.original.taken_at)}{age}"
     if source.name.kind == "snapshot" and source.applied_logs:
         text += ", with the later writes in a member's log"
     if source.cluster not in ("", restore.cluster.name):
@@ -48,7 +48,7 @@ def describe_restored_data(restore: Restore, age: str = "") -> str:
 
 def _describe_planned_data(restore: Restore) -> str:
     # "Ago" would be wrong: Prefect stores the plan, and it may be approved an hour later.
-    seconds = restore.planned_at - restore.data.source.taken_at
+    seconds = restore.planned_at - restore.data.source.original.taken_at
     age = f", {format_age(seconds)} earlier" if seconds >= _MIN_SHOWN_AGE_SECONDS else ""
     return describe_restored_data(restore, age)
 

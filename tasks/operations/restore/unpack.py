@@ -4,7 +4,6 @@ import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from pathlib import Path
 
 from tasks.base.config.cluster import Host
 from tasks.errors import CommandFailed
@@ -32,7 +31,6 @@ class PushSnapshot:
         nearby: Where the host finds most of it; None if all of it is sent.
     """
 
-    local: Path
     data: RestoredData
     nearby: NearbyData | None = None
 
@@ -54,15 +52,17 @@ class PushSnapshot:
         if owner_shell.run(values + _CHECK_FREE_SPACE_SCRIPT, timeout=_SYNC_SECONDS, what=what).text == "unpacked":
             return
         similar = None
-        if self.nearby and self.nearby.saves_time(host, self.data.bytes):
+        if self.nearby and self.nearby.saves_time(host, self.data.file.digest.bytes):
             similar = self.nearby.locate(host)
-        _push_snapshot(owner_shell, self.local, self.data, similar)
+        _push_snapshot(owner_shell, self.data, similar)
 
 
-def _push_snapshot(shell: Shell, local: Path, data: RestoredData, similar: SimilarData | None = None) -> None:
+def _push_snapshot(shell: Shell, data: RestoredData, similar: SimilarData | None = None) -> None:
     host = shell.host
     file = pushed_snapshot_path(host, data)
-    push_file(shell, local, file, sha256=data.sha256, pack=host.connection == "ssh", similar=similar)
+    push_file(
+        shell, data.file.path, file, sha256=data.file.digest.sha256, pack=host.connection == "ssh", similar=similar
+    )
 
 
 def pushed_snapshot_path(host: Host, data: RestoredData) -> str:
@@ -97,10 +97,10 @@ class UnpackSnapshot:
 
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """See :func:`create_data_dir`."""
-        create_data_dir(shell, self.restore.file, self.restore.data, build_member_files(self.restore, host))
+        create_data_dir(shell, self.restore.data, build_member_files(self.restore, host))
 
 
-def create_data_dir(shell: Shell, local: Path, data: RestoredData, member_files: MemberFiles) -> None:
+def create_data_dir(shell: Shell, data: RestoredData, member_files: MemberFiles) -> None:
     """Create the new data directory on a host. If an attempt that was given up has taken the file, send it again."""
     host, (patch, files) = shell.host, member_files
     files += (
@@ -121,7 +121,7 @@ def create_data_dir(shell: Shell, local: Path, data: RestoredData, member_files:
     except CommandFailed as error:
         if error.code != _EXIT_SNAPSHOT_MISSING:
             raise
-        _push_snapshot(owner_shell, local, data)
+        _push_snapshot(owner_shell, data)
         unpack()
 
 

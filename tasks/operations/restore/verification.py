@@ -52,12 +52,13 @@ def run_trial_start(restore: Restore, context: RunContext) -> None:
         SnapshotError: etcd can't use the data.
     """
     cluster, data = context.cluster, restore.data
-    has_started = data.source.started_with == cluster.release.version and not data.compacted
+    tools = data.file.binaries if data.file.hashkv or data.source.replayed else None
+    has_started = tools is not None and tools.version == cluster.release.version
     # Meanwhile, etcdutl writes the log of each member here, which must not fail for lack of space.
-    needed = (0 if has_started else data.bytes) + MEMBER_DISK_OVERHEAD_BYTES * (1 + len(cluster.hosts))
+    needed = (0 if has_started else data.file.digest.bytes) + MEMBER_DISK_OVERHEAD_BYTES * (1 + len(cluster.hosts))
     try:
         with local_scratch_directory(needed=needed) as scratch:
-            database, binaries = restore.excerpt if has_started else restore.file, fetch_worker_tools(cluster)
+            database, binaries = restore.excerpt if has_started else data.file.path, fetch_worker_tools(cluster)
             # If the file has a checksum, it was compared or written here.
             with serve_snapshot_temporarily(database, binaries, scratch, skip_hash_check=True, excerpt=restore.excerpt):
                 pass

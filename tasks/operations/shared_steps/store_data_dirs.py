@@ -12,6 +12,7 @@ from tasks.data.cluster.safety_snapshot import warn_if_not_required
 from tasks.data.cluster.state import ClusterState
 from tasks.data.copies.missing_data import build_key_comparison_command
 from tasks.data.copies.old_directories import store_rebuilt_member
+from tasks.data.copies.preserve import preserve_database
 from tasks.data.snapshots.verify.temporary_member import local_scratch_directory
 from tasks.errors import EtcdFlowsError, InputError, Refused, SnapshotDamaged
 from tasks.machines.plans.model import PhaseNeed, PlainAction, RunContext, Step, StoredDataDir
@@ -75,7 +76,7 @@ def _store_data_dir(
     location = CopyId.of_directory(host_name, path)
     try:
         with local_scratch_directory() as scratch_dir:
-            reader = DataDirReader(cluster, state.facts, scratch_dir, f"data that is no longer in use, from {location}")
+            reader = DataDirReader(cluster, state.facts, scratch_dir)
             stored = store(state, reader, host_name, path)
     except EtcdFlowsError as error:
         if warn_if_not_required(location, error, accept, stays_on_host=stays_on_host):
@@ -98,7 +99,10 @@ def _store_data_dir(
 def store_given_up_data(state: ClusterState, reader: DataDirReader, host_name: str, path: str) -> StoredDataDir:
     """Store a directory that no longer counts, so that it can be removed; see :data:`DataDirStorer`."""
     copy = reader.copy_and_inspect(state.cluster.host(host_name), path)
-    return StoredDataDir(reader.store_as_snapshot(copy, is_given_up=True))
+    facts = copy.facts and replace(copy.facts, origin_cluster_id="")  # which keeps it out of the inventory
+    return StoredDataDir(
+        preserve_database(state, replace(copy, facts=facts), f"data that is no longer in use, from {copy.name}")
+    )
 
 
 def store_data_of_member(
@@ -118,4 +122,4 @@ def store_data_of_member(
     except (InputError, SnapshotDamaged) as error:
         emit("warning", Message(f"its data can't be read, and stays in {path}: ", error.message), host=host_name)
         return StoredDataDir()
-    return store_rebuilt_member(state, reader, copy, diverged_members)
+    return store_rebuilt_member(state, copy, f"data that is no longer in use, from {copy.name}", diverged_members)

@@ -9,13 +9,13 @@ import struct
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from tasks.base.config.ownership import describe_foreign_control
 from tasks.data.cluster.state import build_cluster_state
+from tasks.data.snapshots.database.contents import DatabaseDigest
 from tasks.data.snapshots.database.excerpt import DatabasePatch
 from tasks.errors import CommandFailed, CommandTimeout, EtcdFlowsError
 from tasks.health.advice.diagnoses import diagnose
@@ -49,7 +49,7 @@ from tests.support.hosts.hostile_user import (
     write_file,
 )
 from tests.support.kubernetes.control_plane import make_control_plane_files
-from tests.support.restore.sources import TIMELINE_NUMBER, make_restored_data
+from tests.support.restore.sources import TIMELINE_NUMBER, make_database, make_restored_data
 from tests.support.skips import NOT_RUN
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason=f"{NOT_RUN}needs root")
@@ -83,11 +83,12 @@ def machine(request: pytest.FixtureRequest) -> Iterator[HostileHost]:
 
 
 def restore(machine: HostileHost) -> None:
-    data = make_restored_data(etcd_specs.make_cluster(machine.host))
-    data = replace(data, sha256=SNAPSHOT_SHA256, bytes=len(SNAPSHOT))
-    machine.apply(PushSnapshot(machine.root / "snapshot.db", data))
+    digest = DatabaseDigest(len(SNAPSHOT), SNAPSHOT_SHA256, has_trailer=False, trailer_matches=False)
+    file = make_database(path=machine.root / "snapshot.db", known_digest=digest)
+    data = make_restored_data(etcd_specs.make_cluster(machine.host), file=file)
+    machine.apply(PushSnapshot(data))
     member_files = MemberFiles(DatabasePatch(4, b"pages", b"A"), (PaddedFile("member/wal/0.wal", b"log", 9),))
-    create_data_dir(Shell(machine.host), machine.root / "snapshot.db", data, member_files)
+    create_data_dir(Shell(machine.host), data, member_files)
 
 
 def create_empty(machine: HostileHost) -> None:

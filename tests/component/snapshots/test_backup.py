@@ -114,7 +114,11 @@ def test_the_downloaded_snapshot_matches_its_manifest(make_members: Make, tmp_pa
         assert (entry.manifest, entry.level, entry.invalid_reason) == (backup.manifests[store.name], "stored", "")
         keys = DecryptionKeys(identity=Secret(str(identity)))
         fetched = download_snapshot(entry, store, keys, tmp_path / f"{store.name}.db")
-        assert (fetched.bytes, fetched.sha256, fetched.has_trailer) == (manifest.db_bytes, manifest.db_sha256, True)
+        assert (fetched.digest.bytes, fetched.digest.sha256, fetched.digest.has_trailer) == (
+            manifest.db_bytes,
+            manifest.db_sha256,
+            True,
+        )
         assert b"/key/199" in fetched.path.read_bytes()
         assert entry.bundle
         bundle = open_recovery_bundle(store.get(recovery_bundle_key(entry.id)), entry.manifest.bundle_sha256, keys)
@@ -141,7 +145,7 @@ def test_the_next_member_is_read_if_one_dies_during_the_capture(make_members: Ma
         f"manifests/{entry.id}.json",
         entry.manifest.object,
     }, "nothing spliced"
-    assert download_snapshot(entry, directory_store, None, tmp_path / "db").has_trailer
+    assert download_snapshot(entry, directory_store, None, tmp_path / "db").digest.has_trailer
 
 
 def test_when_no_member_is_left_there_is_no_snapshot(make_members: Make, tmp_path: Path) -> None:

@@ -16,9 +16,10 @@ import pytest
 from flows.reports.prune import PruneReport
 from tasks.base.config.snapshots import RetentionSettings
 from tasks.data.copies.latest import find_snapshot
-from tasks.data.snapshots.capture.importing import ImportableDatabase, import_database
+from tasks.data.snapshots.capture.importing import import_database
 from tasks.data.snapshots.capture.upload import BackupRequest, UploadTarget
 from tasks.data.snapshots.catalog import CatalogEntry
+from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.download.fetch import download_snapshot
 from tasks.data.snapshots.download.store_copy import copy_snapshot
 from tasks.data.snapshots.format.manifest import Manifest
@@ -145,7 +146,7 @@ def test_snapshots_can_be_copied_to_fetched_from_and_pruned_in_s3(
         (manifest, "opened", "") for manifest in reversed(manifests)
     ]
     fetched = download_snapshot(catalog.entries[0], s3_store, KEYS, tmp_path / "back.db")
-    assert fetched.sha256 == manifests[-1].db_sha256
+    assert fetched.digest.sha256 == manifests[-1].db_sha256
     plan = plan_prune(
         "prod-a",
         [
@@ -268,23 +269,25 @@ def test_a_file_from_elsewhere_is_opened_stored_and_marked(
         replace(member.cluster, name="prod-a"), None, "imported", "run-1", "ops@bastion", "from the old site"
     )
 
-    def opener(database: ImportableDatabase) -> SnapshotInspection:
+    def opener(database: Database) -> SnapshotInspection:
         with local_scratch_directory(tmp_path) as directory:
             folder = require_binaries(version)
             tools = LocalEtcdBinaries(version, folder)
-            return inspect_snapshot_file(database.path, tools, directory, skip_hash_check=database.via == "raw")
+            return inspect_snapshot_file(database.path, tools, directory, skip_hash_check=via == "raw")
 
-    database = ImportableDatabase(file, "old.db", via, ("by etcdctl",))
+    database = Database.from_file(file)
     result = import_database(request, target, database, opener(database))
     entry = only_snapshot(directory_store)
     assert entry.manifest == result.manifest
     assert (entry.kind, entry.level, entry.invalid_reason, entry.manifest.via) == ("imported", "opened", "", via)
+    assert entry.manifest.source == "old.db"
+    assert ("write-ahead log" if via == "raw" else "its cluster is unknown") in entry.manifest.notes[0]
     assert entry.manifest.revision_min == entry.manifest.revision_max == data_hash.revision
     with pytest.raises(InputError):
         find_snapshot([read_store_catalog(directory_store)], "latest")
     fetched = download_snapshot(entry, directory_store, KEYS, tmp_path / "back.db")
     assert fetched.path.read_bytes() == file.read_bytes()
-    assert fetched.has_trailer == (via == "file")
+    assert fetched.digest.has_trailer == (via == "file")
     assert verify_and_record(entry, directory_store, version, tmp_path) == ""
 
     file.write_bytes(data[: len(data) // 2])

@@ -11,11 +11,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from tasks.data.cluster.data_dir_reader import DataDirCopy, DataDirReader
+from tasks.data.cluster.data_dir_reader import DataDirReader
 from tasks.data.snapshots.capture.data_dir_copy import list_local_data_dir, list_remote_data_dir
-from tasks.data.snapshots.capture.importing import verify_database_file
 from tasks.data.snapshots.database.bolt_file import META_PAGES_BYTES
 from tasks.data.snapshots.database.contents import CHECKSUM_TRAILER_BYTES, SECTOR_BYTES, read_database_contents
+from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.replay import records
 from tasks.data.snapshots.salvage.index import Doubt
 from tasks.data.snapshots.salvage.snapshot import salvage_database
@@ -23,7 +23,7 @@ from tasks.data.snapshots.verify.temporary_member import MEMBER_DB_PATH
 from tasks.errors import SnapshotDamaged
 from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
 from tasks.machines.ssh.shell import ScriptOutput
-from tasks.operations.restore.last_writes import LogPosition, list_logged_writes
+from tasks.operations.restore.last_writes import get_log_position, list_logged_writes
 from tests.lab.system import wait_until
 from tests.support.config.etcd_specs import make_cluster
 from tests.support.etcd.members import Member
@@ -51,7 +51,7 @@ pytestmark = pytest.mark.component
 @pytest.fixture
 def reader(tmp_path: Path) -> DataDirReader:
     (tmp_path / "scratch").mkdir()
-    return DataDirReader(replace(make_cluster(), release=get_release()), {}, tmp_path / "scratch", "")
+    return DataDirReader(replace(make_cluster(), release=get_release()), {}, tmp_path / "scratch")
 
 
 @pytest.fixture(scope="module")
@@ -59,7 +59,7 @@ def truth(tmp_path_factory: pytest.TempPathFactory) -> RealDatabase:
     return write_real_database(DEFAULT_ETCD_VERSION, tmp_path_factory.mktemp("truth"), changes=400)
 
 
-def read_directory(reader: DataDirReader, data_dir: Path | str) -> DataDirCopy:
+def read_directory(reader: DataDirReader, data_dir: Path | str) -> Database:
     return reader.copy_and_inspect(reader.cluster.hosts[0], data_dir, is_local=True)
 
 
@@ -79,9 +79,9 @@ def test_a_member_that_etcd_does_not_start_on_loses_no_write(
     else:
         data_dir = write_damaged_directory(truth, damage, tmp_path)
     copy = read_directory(reader, data_dir)
-    assert (copy.has_whole_log, copy.keys, copy.hashkv) == (True, len(truth.keys), truth.hash)
-    assert copy.status.cluster_id
-    storage_versions = {read_database_contents(path).storage_version for path in (copy.database, truth.database)}
+    assert (copy.has_whole_log, copy.contents.keys, copy.hashkv) == (True, len(truth.keys), truth.hash)
+    assert copy.cluster_id
+    storage_versions = {read_database_contents(path).storage_version for path in (copy.path, truth.database)}
     assert len(storage_versions) == 1
 
 
@@ -94,7 +94,7 @@ def test_a_database_without_meta_pages_is_rebuilt_from_the_complete_log_on_its_h
 ) -> None:
     data_dir = write_damaged_directory(truth, "both meta pages zeroed", tmp_path)
     copy = reader.copy_and_inspect(local_host(), data_dir)
-    assert (copy.has_whole_log, copy.keys, copy.hashkv) == (True, len(truth.keys), truth.hash)
+    assert (copy.has_whole_log, copy.contents.keys, copy.hashkv) == (True, len(truth.keys), truth.hash)
 
 
 def test_of_a_destroyed_database_with_a_purged_log_only_the_start_is_copied(
@@ -118,7 +118,7 @@ def test_a_directory_is_copied_again_only_if_it_has_changed(
     later_reader = replace(reader, scratch=tmp_path / "later", earlier_copies=[first_copy])
     assert read_directory(later_reader, data_dir) == first_copy
     os.utime(data_dir / MEMBER_DB_PATH, (0, 0))
-    assert read_directory(later_reader, data_dir).database.is_relative_to(tmp_path / "later")
+    assert read_directory(later_reader, data_dir).path.is_relative_to(tmp_path / "later")
 
 
 def test_a_log_with_a_damaged_end_gives_the_writes_before_it_and_is_not_called_whole(
@@ -129,7 +129,7 @@ def test_a_log_with_a_damaged_end_gives_the_writes_before_it_and_is_not_called_w
     overwrite_log(data_dir, measure_log(data_dir) - 30_000, b"\xaa" * 30_000)
     copy = read_directory(reader, data_dir)
     assert not copy.has_whole_log
-    assert old_revision < copy.status.revision < max(truth.last_changes.values())
+    assert old_revision < copy.contents.revision < max(truth.last_changes.values())
 
 
 def test_a_damaged_database_with_a_part_of_the_log_is_left_to_a_salvage(
@@ -154,7 +154,7 @@ def test_the_empty_database_that_etcd_leaves_after_a_failed_start_hides_no_write
         pass
     reader = replace(reader, cluster=replace(reader.cluster, release=replace(get_release(), version=version)))
     copy = read_directory(reader, truth.data_dir)
-    assert (copy.has_whole_log, copy.keys) == ((False, 0) if purges_log else (True, len(truth.keys)))
+    assert (copy.has_whole_log, copy.contents.keys) == ((False, 0) if purges_log else (True, len(truth.keys)))
 
 
 def test_a_copy_with_authentication_has_no_rejected_write_and_still_requires_a_login(
@@ -175,10 +175,10 @@ def test_a_copy_with_authentication_has_no_rejected_write_and_still_requires_a_l
     database.write_bytes(older_file)
 
     copy = read_directory(reader, member.host.paths.data_dir)
-    assert verify_database_file(copy.database).trailer_matches
-    contents = read_database_contents(copy.database)
+    assert Database.from_file(copy.path).digest.trailer_matches
+    contents = read_database_contents(copy.path)
     assert (contents.auth_enabled, contents.root_users) == (True, ("root",))
-    with reader.serve(copy) as client:
+    with copy.serve(reader.cluster) as client:
         assert list(read_keys(client)) == [b"/kept", b"/last"]
 
 
@@ -197,7 +197,7 @@ def test_the_log_of_a_member_that_has_learned_of_its_removal_is_replayed(
     removed.stop()
     shutil.rmtree(Path(removed.host.paths.data_dir, "member/snap"))
     copy = read_directory(reader, removed.host.paths.data_dir)
-    assert (copy.has_whole_log, copy.keys) == (True, 1)
+    assert (copy.has_whole_log, copy.contents.keys) == (True, 1)
 
 
 @pytest.mark.parametrize("was_restarted", [False, pytest.param(True, marks=pytest.mark.extended)])
@@ -227,7 +227,7 @@ def test_a_young_cluster_that_has_lost_a_member_can_be_read(
     reader = replace(reader, cluster=replace(first.cluster, release=replace(get_release(), version=version)))
     copy = read_directory(reader, first.host.paths.data_dir)
     assert copy.has_whole_log
-    with reader.serve(copy) as client:
+    with copy.serve(reader.cluster) as client:
         assert client.get(b"kept")
 
 
@@ -270,14 +270,14 @@ def test_a_last_write_that_only_the_lost_database_showed_as_committed_is_kept_ap
     shutil.rmtree(data_dir / "member/snap")
 
     copy = read_directory(reader, data_dir)
-    assert (copy.has_whole_log, copy.keys) == (True, 1)
+    assert (copy.has_whole_log, copy.contents.keys) == (True, 1)
     assert copy.tail is not None
-    (writes,) = list_logged_writes(copy.tail, LogPosition(copy.status.raft_index, copy.status.raft_term), None)
+    (writes,) = list_logged_writes(copy.tail, get_log_position(copy), None)
     assert writes.changes == (("put", b"/last"),)
 
     # The files of a member that was killed before it flushed its database: a salvage only names the key.
     (data_dir / MEMBER_DB_PATH).parent.mkdir()
-    (data_dir / MEMBER_DB_PATH).write_bytes(copy.database.read_bytes()[:-CHECKSUM_TRAILER_BYTES])
+    (data_dir / MEMBER_DB_PATH).write_bytes(copy.path.read_bytes()[:-CHECKSUM_TRAILER_BYTES])
     doubts = dict[bytes, Doubt]()
     salvage_database(data_dir, reader.scratch / "salvaged.db", get_release(), doubts.__setitem__)
     assert doubts == {b"/last": "log"}
@@ -311,5 +311,5 @@ def test_a_torn_log_is_not_called_whole_if_the_database_has_lost_writes(
     offset = max(record.offset for record in list_entry_records(data_dir) if len(record.data) > 2 * SECTOR_BYTES)
     overwrite_log(data_dir, (offset // SECTOR_BYTES + 2) * SECTOR_BYTES, bytes(measure_log(data_dir)))
     copy = read_directory(reader, data_dir)
-    assert copy.keys
+    assert copy.contents.keys
     assert not copy.has_whole_log

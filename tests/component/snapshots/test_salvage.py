@@ -15,7 +15,6 @@ from pathlib import Path
 
 import pytest
 
-from tasks.data.snapshots.capture.importing import identify_database_file
 from tasks.data.snapshots.database.bolt_file import (
     BRANCH_ELEMENT,
     BRANCH_PAGE,
@@ -453,12 +452,11 @@ def test_the_command_reports_by_kind_and_namespace_and_changes_no_input(
 def test_the_mark_is_in_the_file_but_not_in_the_restored_cluster(truth: RealDatabase, tmp_path: Path) -> None:
     trial = SalvageTrial.run(truth, "database", "a leaf page zeroed", 0, tmp_path / "trial")
     assert read_database_contents(trial.snapshot).salvage_verdict == "inexact"
-    assert identify_database_file(trial.snapshot).kind == "salvaged"
     bump = ("--bump-revision=1000000000", "--mark-compacted")
     with run_restored_etcd(truth.version, trial.snapshot, *bump) as client:
         assert client.put(b"/new", b"x") > 1_000_000_000
         later_snapshot = save_snapshot(client, tmp_path / "later.db")
-    assert identify_database_file(later_snapshot).kind == "imported"
+    assert read_database_contents(later_snapshot).salvage_verdict is None
     salvage = SalvageTrial.run_on(truth, "snapshot", later_snapshot.read_bytes(), tmp_path / "trial").salvage
     assert (salvage.verdict, salvage.damage) == ("unverified", [])
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tasks.data.snapshots.capture.importing import identify_database_file, verify_database_file
 from tasks.data.snapshots.database.bolt_file import create_empty_bolt_file
 from tasks.data.snapshots.database.contents import append_checksum
+from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.verify.temporary_member import inspect_snapshot_file, local_scratch_directory
 from tasks.errors import EtcdFlowsError, InputError, SnapshotDamaged
 from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS
@@ -82,9 +82,8 @@ def scratch(tmp_path: Path) -> Iterator[Path]:
 
 
 def test_a_file_saved_by_etcdctl_opens_with_every_supported_version(files: ThirdPartyFiles, scratch: Path) -> None:
-    database = identify_database_file(files.saved)
-    assert (database.path, database.source, database.via) == (files.saved, "my snapshot.db", "file")
-    assert "its cluster is unknown" in database.notes[0]
+    database = Database.from_file(files.saved)
+    assert (database.name, database.digest.trailer_matches) == ("file:my snapshot.db", True)
     for version in NEWEST_ETCD_VERSIONS.values():  # the restoring cluster may have a newer version
         with local_scratch_directory(scratch) as directory:
             inspection = inspect_snapshot_file(database.path, etcd_tools(version), directory)
@@ -92,9 +91,8 @@ def test_a_file_saved_by_etcdctl_opens_with_every_supported_version(files: Third
 
 
 def test_a_raw_copy_is_recognized_and_opened(files: ThirdPartyFiles, scratch: Path) -> None:
-    database = identify_database_file(files.raw)
-    assert database.via == "raw"
-    assert "write-ahead log" in database.notes[0]
+    database = Database.from_file(files.raw)
+    assert not database.digest.has_trailer
     inspection = inspect_snapshot_file(
         database.path, etcd_tools(NEWEST_ETCD_VERSIONS["3.6"]), scratch, skip_hash_check=True
     )
@@ -121,7 +119,7 @@ def test_a_damaged_file_is_refused(content: bytes, tmp_path: Path) -> None:
     for name, data in damaged_files.items():
         (tmp_path / name).write_bytes(data)
         with pytest.raises(SnapshotDamaged) as excinfo:
-            identify_database_file(tmp_path / name)
+            _ = Database.from_file(tmp_path / name).digest
         assert excinfo.value.state == "nothing was changed", name
 
 
@@ -129,13 +127,13 @@ def test_the_file_of_an_interrupted_etcdctl_is_reported_as_truncated(content: by
     """It writes whole pages, so the size alone shows nothing."""
     (tmp_path / "my.db.part").write_bytes(content[:8192])
     with pytest.raises(SnapshotDamaged, match=r"my\.db\.part is truncated: 8192 of 12288 bytes"):
-        verify_database_file(tmp_path / "my.db.part")
+        _ = Database.from_file(tmp_path / "my.db.part").digest
 
 
 def test_a_database_whose_first_meta_page_is_lost_is_accepted(content: bytes, tmp_path: Path) -> None:
     """etcd and we use the second one."""
     (tmp_path / "db").write_bytes(bytes(4096) + content[4096:-32])
-    assert not verify_database_file(tmp_path / "db").has_trailer
+    assert not Database.from_file(tmp_path / "db").digest.has_trailer
 
 
 @pytest.mark.parametrize(
@@ -153,10 +151,10 @@ def test_a_database_whose_first_meta_page_is_lost_is_accepted(content: bytes, tm
 def test_a_file_that_is_not_a_database_is_refused(name: str, data: bytes, message: str, tmp_path: Path) -> None:
     (tmp_path / name).write_bytes(data)
     with pytest.raises(InputError, match=message) as excinfo:
-        identify_database_file(tmp_path / name)
+        Database.from_file(tmp_path / name)
     assert excinfo.value.remedy
 
 
 def test_a_missing_file_is_reported(tmp_path: Path) -> None:
     with pytest.raises(EtcdFlowsError, match="can't be read"):
-        identify_database_file(tmp_path / "none")
+        Database.from_file(tmp_path / "none")

@@ -15,7 +15,7 @@ from tasks.machines.timelines.record import TimelineSource, new_timeline
 from tasks.operations.restore.model import Restore, RestoredData, RestoreRequest, SnapshotChoice
 from tests.support.config import etcd_specs
 from tests.support.members.member_facts import CURRENT_TIMELINE, Condition, make_cluster_state
-from tests.support.restore.sources import make_source
+from tests.support.restore.sources import change_source, make_source
 
 SNAPSHOT = "20261224T143000Z-6f3a9c1e"
 #: Number of the timeline that these restores create.
@@ -57,7 +57,7 @@ def make_restore(state: ClusterState, *, named: bool = True, creates_cluster: bo
         members = members.with_only_hosts(state.facts)
     origin = TimelineSource("snapshot", SNAPSHOT, source.timeline, source.revision)
     timeline = new_timeline(members, RESTORED_TIMELINE, "uuid-1", "token", origin)
-    data = RestoredData(timeline, source, "a" * 64, 20512, 100, 20, 1_000_000_000, lost_hosts=state.lost_hosts)
+    data = RestoredData(timeline, source, source.database, 100, 20, 1_000_000_000, lost_hosts=state.lost_hosts)
     choice = SnapshotChoice(SNAPSHOT if named else "")
     request = RestoreRequest(choice, lost_hosts=state.lost_hosts, creates_cluster=creates_cluster)
     data = replace(data, creates_cluster=creates_cluster)
@@ -68,8 +68,7 @@ def make_restore(state: ClusterState, *, named: bool = True, creates_cluster: bo
     ]
     facts = {name: _with_open_files(state.cluster.host(name), host_facts) for name, host_facts in state.facts.items()}
     state = replace(state, facts=facts)
-    files = Path("snapshot.db"), Path("excerpt.db")
-    return Restore(state, request, data, *files, source_comparison=DataComparison(tuple(copies)))
+    return Restore(state, request, data, Path("excerpt.db"), source_comparison=DataComparison(tuple(copies)))
 
 
 def _with_open_files(host: Host, facts: HostFacts) -> HostFacts:
@@ -86,7 +85,7 @@ def make_rollback(state: ClusterState) -> Restore:
     pki = state.cluster.pki.replace(state_dir=Path("/home/ops/.local/state/etcd-flows/prod-a"))
     restore = make_restore(replace(state, cluster=replace(state.cluster, pki=pki)))
     taken_at = datetime(2026, 12, 24, 14, 30, tzinfo=UTC).timestamp()
-    data = replace(restore.data, source=replace(restore.data.source, taken_at=taken_at), keys=65)
+    data = replace(restore.data, source=change_source(restore.data.source, taken_at=taken_at), keys=65)
     copies = [
         ComparedCopy(f"{name}:{facts.data_dir.path}", name, 1, 250, 100, "history", is_running=True)
         for name, facts in state.facts.items()

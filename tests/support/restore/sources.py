@@ -1,6 +1,6 @@
 """Snapshots and sources for unit tests of restores."""
 
-from dataclasses import replace
+from dataclasses import fields, replace
 from datetime import datetime
 from pathlib import Path
 from typing import Any
@@ -8,7 +8,8 @@ from typing import Any
 from tasks.base.config.cluster import Cluster
 from tasks.base.copy_id import CopyId
 from tasks.data.snapshots.database.bolt_file import BoltEditor
-from tasks.data.snapshots.database.contents import DatabaseContents, append_checksum
+from tasks.data.snapshots.database.contents import DatabaseContents, DatabaseDigest, append_checksum
+from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.machines.etcd.members import HashKV
 from tasks.machines.timelines.record import TimelineSource as Origin
@@ -32,11 +33,25 @@ def make_cluster(count: int = 3) -> Cluster:
     return specs.make_cluster(*hosts)
 
 
+def make_database(name: str = SNAPSHOT, size: int = 20512, **changes: Any) -> Database:
+    """Return a small snapshot without a file, with 20 keys at revision 100."""
+    digest = DatabaseDigest(size, "a" * 64, has_trailer=True, trailer_matches=True)
+    database = Database(CopyId(name), Path("snapshot.db"), 1.0, known_digest=digest, known_contents=CONTENTS)
+    return replace(database, **changes)
+
+
 def make_source(name: str = SNAPSHOT, **changes: Any) -> RestoreSource:
-    """Return a small snapshot, with 20 keys at revision 100."""
-    return replace(
-        RestoreSource(CopyId(name), Path("snapshot.db"), 20512, "a" * 64, True, 100, CONTENTS, 1.0), **changes
-    )
+    """Return the source with :func:`make_database`; see :func:`change_source`."""
+    return change_source(RestoreSource(make_database(name)), **changes)
+
+
+def change_source(source: RestoreSource, **changes: Any) -> RestoreSource:
+    """Replace fields of a source or of its database, its ``contents``, or its ``revision``."""
+    contents = changes.pop("contents", source.contents)
+    contents = replace(contents, last_record=changes.pop("revision", contents.last_record))
+    names = [field.name for field in fields(RestoreSource)]
+    own_changes = {name: changes.pop(name) for name in names if name in changes}
+    return replace(source, original=replace(source.original, known_contents=contents, **changes), **own_changes)
 
 
 def make_restored_data(
@@ -51,7 +66,7 @@ def make_restored_data(
     source = make_source(name, contents=contents, timeline=20261101000000)
     origin = Origin("snapshot", name, source.timeline, source.revision)
     timeline = new_timeline(restored_cluster, TIMELINE_NUMBER, "uuid-1", "fresh", origin, clone=clone)
-    return replace(RestoredData(timeline, source, "a" * 64, 20512, 100, 20, 1_000_000_000), **changes)
+    return replace(RestoredData(timeline, source, source.database, 100, 20, 1_000_000_000), **changes)
 
 
 def fetch_choice(restored_cluster: Cluster, choice: SnapshotChoice, scratch: Path) -> RestoreSource:

@@ -111,7 +111,7 @@ def test_the_stores_show_it_in_a_manifest_in_the_data_or_in_the_last_changes(tmp
 
     def read() -> tuple[AuthStatus, str] | None:
         source = make_source("file:a.db", others=OtherCopies((read_store_catalog(store),), owner=cluster))
-        auth = _read_stores(source, tmp_path, may_download=True)
+        auth = _read_stores(source, may_download=True)
         return (auth.status, auth.place) if auth else None
 
     assert read() is None

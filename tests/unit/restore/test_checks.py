@@ -30,7 +30,7 @@ from tests.support.members.member_facts import (
     make_member_facts,
 )
 from tests.support.restore.restores import SNAPSHOT, make_cluster, make_restore, make_state
-from tests.support.restore.sources import make_source
+from tests.support.restore.sources import change_source, make_source
 
 NEWEST, NAMED = SnapshotChoice(), SnapshotChoice(SNAPSHOT)
 
@@ -246,7 +246,7 @@ def check_repeated_request(
     views = {name: replace(replace(member_view, auth_revision=7), **view) for name, member_view in state.views.items()}
     timeline = replace(CURRENT_TIMELINE, revoked_ttl=REVOKED_TTL_BY_LEASE_OPTION[first_leases])
     database = DatabaseContents(100, 100, 0, 20, (), (), False, (), (), "3.6", 1, 1, (), auth_revision=7)
-    source = replace(make_fetched_source(), contents=replace(database, **contents))
+    source = make_source(contents=replace(database, **contents), revision=0)
     repetition.check_data_unchanged(replace(state, views=views), timeline, source, leases, AGAIN)
 
 
@@ -341,7 +341,7 @@ OLD_MEMBER = ManifestMember(
 def make_file(*members: str, alarms: tuple[str, ...] = ()) -> RestoreSource:
     """A file has no cluster's name, only the ids and peer URLs of its members."""
     contents = DatabaseContents(100, 100, 0, 20, (), alarms, False, (), (), "3.6", 1, 1, members)
-    return replace(OWN_SNAPSHOT, name=CopyId("file:a.db"), cluster="", uuid="", contents=contents)
+    return change_source(OWN_SNAPSHOT, name=CopyId("file:a.db"), cluster="", uuid="", contents=contents)
 
 
 def with_old_member(source: RestoreSource) -> RestoreSource:
@@ -418,7 +418,7 @@ def test_data_of_an_older_etcd_needs_no_override_during_the_upgrade(versions: st
         name: replace(host_facts, etcd_version=version)
         for (name, host_facts), version in zip(state.facts.items(), versions.split(), strict=True)
     }
-    source = replace(OWN_SNAPSHOT, version="3.5.36", contents=replace(OWN_SNAPSHOT.contents, storage_version=""))
+    source = change_source(OWN_SNAPSHOT, version="3.5.36", contents=replace(OWN_SNAPSHOT.contents, storage_version=""))
     with refused_with("is from etcd 3.5.36" if is_refused else ""):
         checks.check_source_allowed(replace(state, facts=facts), source, RestoreRequest(NAMED))
 

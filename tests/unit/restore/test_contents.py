@@ -20,6 +20,7 @@ from tasks.data.snapshots.database.contents import (
     read_database_contents,
 )
 from tasks.data.snapshots.database.excerpt import compute_patch
+from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.segments.rebuild import FALLBACK_LEASE_TTL_SECONDS, write_compacted_copy
 from tasks.errors import Refused
 from tasks.machines.etcd.members import WITNESS_TTL_SECONDS, AuthStatus
@@ -34,13 +35,13 @@ from tasks.operations.restore.contents import (
     snapshot_contents_notes,
 )
 from tasks.operations.restore.loss_text import list_loss_statements
+from tasks.operations.restore.prepare import write_restored_files
 from tasks.operations.restore.previous_data import compute_planned_loss
-from tasks.operations.restore.snapshot_file import prepare_snapshot_file
 from tasks.operations.restore.source import RestoreSource
 from tests.support.config import etcd_specs as specs
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text
 from tests.support.restore.restores import make_restore, make_state
-from tests.support.restore.sources import make_cluster, make_restored_data, make_source
+from tests.support.restore.sources import make_cluster, make_database, make_restored_data, make_source
 from tests.support.snapshots.etcd_tools import create_empty_database
 
 LEADER = DatabaseLease("a1", 30, (b"/db/main/leader", b"/db/main/members/pg1", b"/locks/x/leader"))
@@ -53,7 +54,7 @@ USERS = ("etcd-flows-operator", "etcd-01-etcdctl", "etcd-02-etcdctl", "etcd-03-e
 
 
 def source(contents: DatabaseContents) -> RestoreSource:
-    return make_source("file:a.db", bytes=1 << 30, revision=200, contents=contents)
+    return make_source("file:a.db", revision=200, contents=contents)
 
 
 def test_the_notes_escape_what_clients_have_put_into_keys() -> None:
@@ -268,14 +269,15 @@ def test_keys_with_short_leases_are_left_out_of_a_copy(tmp_path: Path) -> None:
         editor.replace(b"key", [put(2, b"leader", 7), put(3, b"kept", 0)])
         editor.commit()
     before = db.read_bytes()
-    fetched = replace(source(read_database_contents(db)), path=db)
-    file = prepare_snapshot_file(make_cluster(), fetched, REVOKED_TTL_BY_LEASE_OPTION[""], scratch, names=NAMES)
-    patch = compute_patch(file.path, file.excerpt)
+    database = Database.from_file(db)
+    edits = plan_database_changes(database.contents, REVOKED_TTL_BY_LEASE_OPTION[""], NAMES)
+    file, excerpt = write_restored_files(make_cluster(), database, edits, scratch)
+    patch = compute_patch(file.path, excerpt)
     assert db.read_bytes() == before, "a member's data is stored as it was read"
     patch.apply(db)
     after = read_database_contents(db)
-    assert (after.revision, after.keys, after.leases) == (file.revision, file.keys, ()) == (4, 1, ())
-    assert file.deleted_keys == {b"leader"}
+    assert (after.revision, after.keys, after.leases) == (4, 1, ())
+    assert edits.deleted_keys == {b"leader"}
 
 
 def test_a_large_database_is_restored_without_its_history(tmp_path: Path) -> None:
@@ -297,8 +299,8 @@ def test_a_large_database_is_restored_without_its_history(tmp_path: Path) -> Non
     data = make_restored_data(restored_cluster, compacted=True)
     assert restored_quota_notes(restored_cluster, data) == ()
     (note,) = restored_quota_notes(
-        restored_cluster, replace(data, bytes=1_000_000)
+        restored_cluster, replace(data, file=make_database(size=1_000_000))
     )  # the lost cluster served with that size
     assert "may soon refuse all writes: set etcd.quota to 2MiB or more" in note
     with pytest.raises(Refused, match="the restored cluster would refuse all writes"):
-        restored_quota_notes(restored_cluster, replace(data, bytes=1_100_000))
+        restored_quota_notes(restored_cluster, replace(data, file=make_database(size=1_100_000)))

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from tasks.base.overrides import Override
 from tasks.data.cluster.hashes import HashesByMember
-from tasks.data.snapshots.database.contents import DatabaseContents
+from tasks.data.snapshots.database.contents import DatabaseContents, DatabaseDigest
 from tasks.errors import HealthCheckFailed, Refused
 from tasks.machines.etcd.members import HashKV, MemberStatus
 from tasks.machines.timelines.record import MIN_REVISION_BUMP
@@ -22,7 +22,7 @@ from tasks.operations.restore.verification import (
 )
 from tests.support.config import etcd_specs as specs
 from tests.support.members.versions import NEWEST_3_7
-from tests.support.restore.sources import make_cluster, make_restored_data, make_source
+from tests.support.restore.sources import change_source, make_cluster, make_restored_data, make_source
 
 # --- the bump ---------------------------------------------------------------------------------------------------------
 
@@ -60,7 +60,7 @@ NEWER = DatabaseContents(100, 100, 0, 20, (), (), False, (), (), "3.7", 1, 1, ()
 @pytest.mark.parametrize(
     ("changes", "message", "consent"),
     [
-        ({"has_checksum": False}, "so damage can't be detected", "no-checksum"),
+        ({"known_digest": DatabaseDigest(20480, "a" * 64, False, False)}, "so damage can't be detected", "no-checksum"),
         ({"cluster": "prod-b"}, "belongs to the cluster 'prod-b'", "other-cluster"),
         ({"uuid": "uuid-2"}, "uuid-2", "other-cluster"),
         ({"version": "3.5.35"}, "from etcd 3.5.35", "other-version"),
@@ -71,7 +71,7 @@ NEWER = DatabaseContents(100, 100, 0, 20, (), (), False, (), (), "3.7", 1, 1, ()
 def test_an_unsuitable_source_is_refused_with_the_override_that_accepts_it(
     changes: dict[str, object], message: str, consent: str
 ) -> None:
-    source = replace(GOOD, **changes)  # type: ignore[arg-type]
+    source = change_source(GOOD, **changes)
     (reason,) = restore_source_errors(make_cluster(), source, "uuid-1", ())
     assert message in reason.message
     assert bool(consent) == (not restore_source_errors(make_cluster(), source, "uuid-1", tuple(Override)))
@@ -85,8 +85,10 @@ def test_an_unsuitable_source_is_refused_with_the_override_that_accepts_it(
 def test_a_suitable_source_is_accepted() -> None:
     assert restore_source_errors(make_cluster(), GOOD, "uuid-1", ()) == ()
     assert restore_source_errors(make_cluster(), GOOD, "", ()) == (), "hosts that know nothing any more"
-    assert restore_source_errors(make_cluster(), replace(GOOD, cluster="", uuid="", version=""), "uuid-1", ()) == ()
-    newer_source = replace(GOOD, version="3.7.3", contents=replace(NEWER, storage_version="3.6"))
+    assert (
+        restore_source_errors(make_cluster(), change_source(GOOD, cluster="", uuid="", version=""), "uuid-1", ()) == ()
+    )
+    newer_source = change_source(GOOD, version="3.7.3", contents=replace(NEWER, storage_version="3.6"))
     assert restore_source_errors(make_cluster(), newer_source, "uuid-1", ()) == (), (
         "read from a member whose upgrade was undone"
     )
@@ -94,13 +96,13 @@ def test_a_suitable_source_is_accepted() -> None:
 
 def test_a_version_that_cannot_raise_revisions_is_refused_unless_accepted() -> None:
     old = specs.make_cluster(version="3.5.9")
-    (reason,) = restore_source_errors(old, replace(GOOD, version="3.5.9"), "uuid-1", ())
+    (reason,) = restore_source_errors(old, change_source(GOOD, version="3.5.9"), "uuid-1", ())
     assert "can't raise revisions" in reason.message
-    assert restore_source_errors(old, replace(GOOD, version="3.5.9"), "uuid-1", ["no-bump"]) == ()
+    assert restore_source_errors(old, change_source(GOOD, version="3.5.9"), "uuid-1", ["no-bump"]) == ()
 
 
 def test_a_snapshot_that_is_two_minor_versions_older_is_restored_with_the_override_that_is_named() -> None:
-    newest, source = specs.make_cluster(version="3.7.4"), replace(GOOD, version="3.5.36")
+    newest, source = specs.make_cluster(version="3.7.4"), change_source(GOOD, version="3.5.36")
     (reason,) = restore_source_errors(newest, source, "uuid-1", ())
     assert reason.remedy == "to restore it with etcd 3.7.4: --accept other-version"
     assert restore_source_errors(newest, source, "uuid-1", ["other-version"]) == ()

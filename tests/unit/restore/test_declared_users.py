@@ -26,9 +26,9 @@ def test_a_restore_that_closes_an_open_cluster_names_who_loses_access(
 ) -> None:
     cluster = load_cluster_text(f"{MINIMAL}clients: {{}}\npki: {{state_dir: {tmp_path}}}\n")
     source = make_source(path=tmp_path / "snapshot.db")
-    create_empty_bolt_file(source.path)
+    create_empty_bolt_file(source.database.path)
     state = build_cluster_state(cluster, {}, {}, {}, (), ())
-    users = plan_restored_users(state, source, PreviousAuth(previous, "member", "etcd-01"), tmp_path)
+    users = plan_restored_users(state, source, PreviousAuth(previous, "member", "etcd-01"))
     assert any("LOSE ACCESS" in str(note) for note in users.notes) == is_named
 
 
@@ -44,7 +44,7 @@ def restore_users(
     setup = diff_users(earlier, {}, AuthSetup(), lambda *_: "none").target
     edit_database(path, DatabaseEdits(buckets=encode_auth_buckets(setup, {"app": b"hash"}, REVISION)))
     source = make_source(path=path, contents=read_database_contents(path), timeline=TIMELINE)
-    users = plan_restored_users(build_cluster_state(cluster, {}, {}, {}, (), ()), source, previous, scratch)
+    users = plan_restored_users(build_cluster_state(cluster, {}, {}, {}, (), ()), source, previous)
     edit_database(path, DatabaseEdits(buckets=users.buckets))
     with BoltFile(path) as file:
         return read_stored_users(file), "\n".join(map(str, users.notes))

@@ -1,7 +1,6 @@
 """Up to which TTL a restore drops leases."""
 
 from dataclasses import replace
-from unittest.mock import sentinel
 
 import pytest
 
@@ -11,10 +10,16 @@ from tasks.operations.restore.contents import MAX_LEASE_TTL_SECONDS
 from tasks.operations.restore.leases import choose_revoked_ttl, get_repeated_revoked_ttl
 from tasks.operations.restore.source import RestoreSource
 from tests.support.restore.restores import make_state
-from tests.support.restore.sources import SNAPSHOT, TIMELINE_NUMBER, make_cluster, make_source
+from tests.support.restore.sources import (
+    SNAPSHOT,
+    TIMELINE_NUMBER,
+    change_source,
+    make_cluster,
+    make_source,
+)
 
 BELOW_30_MINUTES, TWO_HOURS = 1799, 7200
-MEMBER = make_source("etcd-01:/data", unstored=sentinel.saved_snapshot)
+MEMBER = make_source("etcd-01:/data")
 BACKUP = make_source()
 FROM_MEMBER = TimelineSource("directory", MEMBER.name, 0, MEMBER.revision)
 FROM_BACKUP = TimelineSource("snapshot", SNAPSHOT, 0, BACKUP.revision)
@@ -46,7 +51,7 @@ def make_host(attempt: Timeline, *, prepared: bool = True) -> HostFacts:
 def test_only_fresh_data_of_a_member_keeps_leases_of_30_minutes(
     option: str, source: RestoreSource, age: int, revoked_ttl: int
 ) -> None:
-    assert choose_revoked_ttl(option, source, (), source.taken_at + age) == revoked_ttl
+    assert choose_revoked_ttl(option, source, (), source.original.taken_at + age) == revoked_ttl
 
 
 @pytest.mark.parametrize(
@@ -57,14 +62,18 @@ def test_only_fresh_data_of_a_member_keeps_leases_of_30_minutes(
         pytest.param(make_attempt(FROM_BACKUP, BELOW_30_MINUTES), BACKUP, 9000, BELOW_30_MINUTES, id="twice"),
         pytest.param(
             make_attempt(FROM_MEMBER, BELOW_30_MINUTES),
-            replace(MEMBER, revision=FIRST_REVISION),
+            change_source(MEMBER, revision=FIRST_REVISION),
             9000,
             BELOW_30_MINUTES,
             id="only the prepared data is left",
         ),
         pytest.param(make_attempt(FROM_MEMBER, TWO_HOURS), MEMBER, 0, TWO_HOURS, id="touched by the rollback"),
         pytest.param(
-            make_attempt(FROM_MEMBER, BELOW_30_MINUTES), replace(MEMBER, revision=101), 9000, TWO_HOURS, id="other data"
+            make_attempt(FROM_MEMBER, BELOW_30_MINUTES),
+            change_source(MEMBER, revision=101),
+            9000,
+            TWO_HOURS,
+            id="other data",
         ),
         pytest.param(make_attempt(FROM_BACKUP, TWO_HOURS), MEMBER, 0, BELOW_30_MINUTES, id="it restored a backup"),
         pytest.param(make_attempt(FROM_MEMBER, 0), MEMBER, 9000, TWO_HOURS, id="it had an option"),
@@ -73,10 +82,13 @@ def test_only_fresh_data_of_a_member_keeps_leases_of_30_minutes(
 def test_the_default_of_an_interrupted_restore_of_the_same_data_is_kept(
     attempt: Timeline, source: RestoreSource, age: int, revoked_ttl: int
 ) -> None:
-    assert choose_revoked_ttl("", source, [make_host(attempt)], source.taken_at + age) == revoked_ttl
+    assert choose_revoked_ttl("", source, [make_host(attempt)], source.original.taken_at + age) == revoked_ttl
 
 
 def test_a_completed_restore_decides_only_for_its_repetition() -> None:
     timeline = make_attempt(FROM_MEMBER, BELOW_30_MINUTES)
-    assert choose_revoked_ttl("", MEMBER, [make_host(timeline, prepared=False)], MEMBER.taken_at + 9000) == TWO_HOURS
+    assert (
+        choose_revoked_ttl("", MEMBER, [make_host(timeline, prepared=False)], MEMBER.original.taken_at + 9000)
+        == TWO_HOURS
+    )
     assert [get_repeated_revoked_ttl(option, timeline) for option in ("", "keep")] == [BELOW_30_MINUTES, 0]

@@ -33,6 +33,7 @@ from tests.support.members.member_facts import (
 from tests.support.plans.examples import plan_example_bootstrap_from_snapshot, plan_example_restore
 from tests.support.plans.outline import outline_plan
 from tests.support.restore.restores import RESTORED_TIMELINE, make_restore, make_state
+from tests.support.restore.sources import change_source
 
 pytestmark = pytest.mark.slow
 
@@ -293,7 +294,7 @@ def test_every_combination_of_conditions_is_restored_safely_and_as_the_rules_say
 
 def test_the_backup_of_a_cluster_without_writes_can_be_the_newest_data() -> None:
     restore = make_restore(make_state("runs", "runs", "runs"), named=False)
-    data = replace(restore.data, source=replace(restore.data.source, revision=0))
+    data = replace(restore.data, source=change_source(restore.data.source, revision=0))
     assert replace(restore, data=data).start_order == restore.cluster.hosts
 
 

@@ -7,10 +7,8 @@ import pytest
 
 from flows.disaster_restore import plan_restore
 from tasks.base.copy_id import CopyId
-from tasks.data.cluster.data_dir_reader import DataDirCopy
 from tasks.data.cluster.member_status import find_unready_members, predict_unready_members
 from tasks.data.snapshots.capture.data_dir_copy import DataDirFile, DataDirListing
-from tasks.data.snapshots.capture.tasks import SavedSnapshot
 from tasks.errors import CommandFailed, EtcdFlowsError, HostUnreachable
 from tasks.machines.etcd.errors import QuorumMissing
 from tasks.machines.etcd.members import MemberListEntry
@@ -20,6 +18,7 @@ from tasks.operations.restore.nearby_data import find_nearby_data
 from tasks.operations.restore.phases import stop_and_hold_all_members
 from tests.support.members.member_facts import Condition
 from tests.support.restore.restores import make_restore, make_state
+from tests.support.restore.sources import make_database
 
 SURVIVOR = "etcd-03"
 OWN_DISK, FROM_SURVIVOR = "from its own disk", f"directly from {SURVIVOR} if the link to this machine is slow"
@@ -35,11 +34,11 @@ def make_survivor_restore(survivor: str) -> Restore:
     if survivor == "deleted":
         facts = replace(facts, data_dir=replace(facts.data_dir, users=()))
     listing = DataDirListing(CopyId(name), SURVIVOR, f"{path}/member", (DataDirFile("snap/db", 1, "1"),))
-    unstored = Mock(DataDirCopy, data=listing) if survivor == "stopped" else Mock(SavedSnapshot)
+    database = make_database(name, listing=listing if survivor == "stopped" else None)
     return replace(
         restore,
         state=replace(restore.state, facts={**restore.state.facts, SURVIVOR: facts}),
-        data=replace(restore.data, source=replace(restore.data.source, name=CopyId(name), unstored=unstored)),
+        data=replace(restore.data, source=replace(restore.data.source, original=database)),
     )
 
 

@@ -5,7 +5,6 @@ from collections.abc import Iterator
 from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -27,7 +26,7 @@ from tasks.operations.restore.unpack import PushSnapshot, create_data_dir, pushe
 from tasks.operations.restore.verification import CompareRevision
 from tests.support.plans.local_hosts import LocalHosts
 from tests.support.restore.restores import make_restore, make_state
-from tests.support.restore.sources import SNAPSHOT, fetch_choice, make_restored_data
+from tests.support.restore.sources import SNAPSHOT, fetch_choice, make_database, make_restored_data
 from tests.support.snapshots.etcd_tools import create_empty_database
 from tests.support.snapshots.segments import make_changes
 from tests.support.snapshots.store_builder import NOW
@@ -74,9 +73,9 @@ def test_a_restore_stops_if_a_member_may_have_one_newer_revision(
 def prepare_snapshot(context: RunContext, name: str) -> tuple[Path, RestoredData]:
     """Make a snapshot of the database ``db``; returns its file, and the data of a restore of it onto host ``a``."""
     snapshot = Path(context.cluster.host("a").paths.data_dir, "db")
-    digest = append_checksum(snapshot)
+    file = make_database(name, path=snapshot, known_digest=append_checksum(snapshot))
     cluster = context.cluster.with_only_hosts(["a"])
-    return snapshot, make_restored_data(cluster, name, sha256=digest.sha256, bytes=digest.bytes)
+    return snapshot, make_restored_data(cluster, name, file=file)
 
 
 def apply(context: RunContext, action: HostAction) -> None:
@@ -88,11 +87,11 @@ def apply(context: RunContext, action: HostAction) -> None:
 @pytest.mark.parametrize("is_taken", [False, True])
 def test_a_file_that_another_attempt_has_taken_is_sent_again(context: RunContext, *, is_taken: bool) -> None:
     host, (snapshot, data) = context.cluster.host("a"), prepare_snapshot(context, SNAPSHOT)
-    apply(context, PushSnapshot(snapshot, data))
+    apply(context, PushSnapshot(data))
     copy = Path(pushed_snapshot_path(host, data))
     if is_taken:
         copy.unlink()
-    create_data_dir(Shell(host), snapshot, data, MemberFiles(DatabasePatch(data.bytes - 32, b"", b""), ()))
+    create_data_dir(Shell(host), data, MemberFiles(DatabasePatch(data.file.digest.bytes - 32, b"", b""), ()))
     assert Path(data.data_dir(host), "member/snap/db").read_bytes() == snapshot.read_bytes()[:-32]
     assert not copy.parent.exists()
 
@@ -101,13 +100,13 @@ def test_a_named_file_is_restored_as_it_was_verified(context: RunContext, cluste
     snapshot, data = prepare_snapshot(context, "file:db")
     source = fetch_choice(cluster, SnapshotChoice(file=str(snapshot)), tmp_path / "scratch")
     snapshot.write_bytes(b"another snapshot")
-    assert (source.name, append_checksum(source.path).sha256) == (data.source.name, data.sha256)
+    assert (source.name, append_checksum(source.database.path).sha256) == (data.source.name, data.file.digest.sha256)
 
 
-def run_trial_start(cluster: Cluster, file: Path, **data_changes: Any) -> None:
+def run_trial_start(cluster: Cluster, file: Path, size: int = 20512) -> None:
     restore, plan = make_restore(make_state("stopped", "stopped", "stopped")), make_plan("a-flow", "prod-a", ())
     excerpt = write_excerpt(file, file.parent)
-    restore = replace(restore, file=file, excerpt=excerpt, data=replace(restore.data, **data_changes))
+    restore = replace(restore, excerpt=excerpt, data=replace(restore.data, file=make_database(size=size, path=file)))
     verification.run_trial_start(restore, RunContext(cluster, NoLock(plan), Outcome(plan)))
 
 
@@ -124,7 +123,7 @@ def test_data_that_etcd_cannot_open_stops_the_restore_before_the_outage(cluster:
 def test_a_trial_start_without_enough_disk_space_is_skipped_with_a_warning(cluster: Cluster, tmp_path: Path) -> None:
     events = list[ProgressEvent]()
     with subscribe_to_progress(events.append):
-        run_trial_start(cluster, create_empty_database(tmp_path / "large.db"), bytes=1 << 60)
+        run_trial_start(cluster, create_empty_database(tmp_path / "large.db"), size=1 << 60)
     (warning,) = (event.text for event in events if event.kind == "warning")
     assert str(warning).startswith("etcd could not be started on the data here")
     assert "free" in warning

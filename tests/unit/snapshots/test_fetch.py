@@ -58,8 +58,8 @@ def test_a_fetched_file_equals_the_stored_database(store: DirectoryStore, tmp_pa
         fetched = download_snapshot(only_snapshot(store), store, KEYS, target)
     assert target.read_bytes() == data
     assert stat.S_IMODE(target.stat().st_mode) == 0o600
-    assert (fetched.path, fetched.bytes, fetched.has_trailer) == (target, len(data), True)
-    assert fetched.sha256 == hashlib.sha256(data).hexdigest()
+    assert (fetched.path, fetched.digest.bytes, fetched.digest.has_trailer) == (target, len(data), True)
+    assert fetched.digest.sha256 == hashlib.sha256(data).hexdigest()
     assert transfers == {f"downloading from {store.name}": (only_snapshot(store).manifest.object_bytes,) * 2}
     assert sorted(path.name for path in tmp_path.iterdir()) == ["back.db", "store"]
 
@@ -138,7 +138,7 @@ def test_the_checksum_trailer_is_required_except_for_raw_copies(store: Directory
         download_snapshot(only_snapshot(store), store, None, tmp_path / "back.db")
     raw_store = DirectoryStore("other", tmp_path / "store", "prod-b")
     add_stored_snapshot(raw_store, encode=lambda _: raw, db_sha256=sha, db_bytes=len(raw), via="raw")
-    assert not download_snapshot(only_snapshot(raw_store), raw_store, None, tmp_path / "back.db").has_trailer
+    assert not download_snapshot(only_snapshot(raw_store), raw_store, None, tmp_path / "back.db").digest.has_trailer
 
 
 def test_an_existing_file_is_kept_and_accepted_only_if_it_is_this_database(
@@ -152,7 +152,7 @@ def test_an_existing_file_is_kept_and_accepted_only_if_it_is_this_database(
     assert target.read_bytes() == data[:-1] + b"!"
     target.write_bytes(data)
     store.delete(only_snapshot(store).manifest.object)  # nothing is read a second time
-    assert download_snapshot(only_snapshot(store), store, None, target).bytes == len(data)
+    assert download_snapshot(only_snapshot(store), store, None, target).digest.bytes == len(data)
     assert stat.S_IMODE(target.stat().st_mode) == 0o600
 
 

@@ -8,26 +8,22 @@ import contextlib
 import shlex
 import shutil
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
 
 from pydantic import Field
 
-from tasks.base.config.cluster import Cluster, Host
 from tasks.base.copy_id import CopyId
 from tasks.base.messages import NO_CLUSTER, Command, Message
 from tasks.base.next_steps import run_step
 from tasks.base.output.progress import ProgressMeter
 from tasks.base.polling import poll_for
 from tasks.base.untrusted_input import UInt64, build_validated, translate_parse_errors
-from tasks.data.snapshots.capture.importing import read_file_pieces
-from tasks.data.snapshots.capture.member import SnapshotCapture, build_source_facts, manifest_members_from_config
 from tasks.data.snapshots.database.bolt_file import META_PAGES_BYTES, BoltFile, parse_meta_pages
-from tasks.data.snapshots.database.contents import DatabaseContents, read_database_auth
 from tasks.data.snapshots.replay.member_log import select_log_files, select_log_files_since
 from tasks.errors import InputError, SnapshotDamaged, SnapshotError
-from tasks.machines.etcd.members import HashKV, MemberStatus, last_error_line
+from tasks.machines.etcd.members import last_error_line
 from tasks.machines.hosts.kinds import get_host_kind
 from tasks.machines.ssh.download import pull_file, read_file_range
 from tasks.machines.ssh.shell import Shell
@@ -262,54 +258,6 @@ def stop_etcd_temporarily(shell: Shell) -> Iterator[None]:
         yield
     finally:
         shell.run(kind.start_script(), what="starting etcd")
-
-
-def member_status_from_database(host: Host, contents: DatabaseContents, db_bytes: int) -> MemberStatus:
-    """A member's status according to its database of ``db_bytes`` bytes alone."""
-    return MemberStatus(
-        name=host.name,
-        endpoint=host.client_url,
-        member_id="",
-        leader_id="0",
-        cluster_id="",
-        version="",
-        db_bytes=db_bytes,
-        db_in_use_bytes=db_bytes,
-        quota_bytes=None,
-        raft_index=contents.consistent_index,
-        raft_applied=contents.consistent_index,
-        raft_term=contents.term,
-        learner=False,
-        revision=contents.revision,
-        errors=contents.alarms,
-    )
-
-
-def capture_replayed_database(
-    database: Path, cluster: Cluster, listing: DataDirListing, status: MemberStatus, hashkv: HashKV | None, keys: int
-) -> SnapshotCapture:
-    """Start reading the database of a copy as a snapshot.
-
-    Args:
-        database: The database with the whole log replayed onto it, and a checksum at its end.
-        status: The member's status according to that database; without a cluster id if the snapshot is to be kept out
-            of the inventory.
-        hashkv: The hash of its newest revision.
-        keys: Number of its live keys.
-    """
-    note = f"from a copy of the data directory {listing.where}: writes that this member had not committed are missing"
-    members = manifest_members_from_config(cluster, status)
-    facts = replace(
-        build_source_facts("stream", status, status, hashkv, members, [note], keys),
-        source=listing.where,
-        # The data may be much older than the snapshot, so it must not be used as the state of that cluster at that time
-        # (:mod:`tasks.data.snapshots.catalog.recovery_target`).
-        etcd_cluster_id="",
-        origin_cluster_id=status.cluster_id,
-        written=listing.last_write_time,
-        auth=read_database_auth(database),
-    )
-    return SnapshotCapture(read_file_pieces(database), database.stat().st_size, lambda: facts)
 
 
 def unusable_data_dir_error(listing: DataDirListing, error: SnapshotError) -> SnapshotDamaged:

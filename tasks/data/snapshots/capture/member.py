@@ -151,12 +151,11 @@ def to_manifest_members(members: Sequence[MemberListEntry]) -> tuple[ManifestMem
     )
 
 
-def manifest_members_from_config(cluster: Cluster, status: MemberStatus) -> tuple[ManifestMember, ...]:
-    """The members according to the cluster file, if the member can't list them; most ids are unknown."""
+def manifest_members_from_config(cluster: Cluster, status: MemberStatus | None = None) -> tuple[ManifestMember, ...]:
+    """The members according to the cluster file, if the member can't list them; at most its own id is known."""
+    ids = {status.name: status.member_id} if status else {}
     return tuple(
-        ManifestMember(
-            host.name, status.member_id if host.name == status.name else "", (host.peer_url,), (host.client_url,), False
-        )
+        ManifestMember(host.name, ids.get(host.name, ""), (host.peer_url,), (host.client_url,), False)
         for host in cluster.hosts
     )
 

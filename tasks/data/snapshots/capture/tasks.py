@@ -1,26 +1,23 @@
 """Taking a snapshot as one task of another flow, for example before a restore replaces the data."""
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
 from tasks.base.config.cluster import Cluster
+from tasks.base.copy_id import CopyId
 from tasks.base.output.progress import report_phase
 from tasks.base.run import task
-from tasks.data.snapshots.capture.importing import read_file_pieces
-from tasks.data.snapshots.capture.member import SnapshotCapture, SnapshotSourceFacts, open_snapshot_capture
+from tasks.data.snapshots.capture.member import open_snapshot_capture
 from tasks.data.snapshots.capture.upload import (
-    BackupRequest,
     CompletedBackup,
     StoredSnapshot,
-    UploadTarget,
     build_backup_request,
     capture_to_stores,
-    store_snapshot,
 )
-from tasks.data.snapshots.database.contents import DatabaseDigest
-from tasks.data.snapshots.format.manifest import SnapshotKind, new_snapshot_id
+from tasks.data.snapshots.database.file import Database
+from tasks.data.snapshots.format.manifest import SnapshotKind
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.errors import HostError, SnapshotError
 from tasks.machines.etcd.connect import find_reachable_members
@@ -65,27 +62,8 @@ def take_snapshot(
             return capture_to_stores(request, stores, sources, partial(open_snapshot_capture, cluster), release_lock)
 
 
-@dataclass(frozen=True)
-class SavedSnapshot:
-    """A snapshot of a member that is only in a file on this machine."""
-
-    path: Path
-    facts: SnapshotSourceFacts
-    started_at: datetime
-    digest: DatabaseDigest
-
-    def store(self, request: BackupRequest, target: UploadTarget) -> str:
-        """Write it to the stores; returns its id.
-
-        Raises:
-            StoreError: No store has accepted it.
-        """
-        capture = SnapshotCapture(read_file_pieces(self.path), self.path.stat().st_size, lambda: self.facts)
-        return store_snapshot(request, target, capture, new_snapshot_id(self.started_at), self.started_at).manifest.id
-
-
 @task("take-snapshot")
-def save_snapshot(cluster: Cluster, path: Path) -> SavedSnapshot:
+def save_snapshot(cluster: Cluster, path: Path) -> Database:
     """Write a snapshot of the best member to a file in a private directory, instead of the stores.
 
     Raises:
@@ -94,7 +72,8 @@ def save_snapshot(cluster: Cluster, path: Path) -> SavedSnapshot:
     address, started_at = find_reachable_members(cluster).best_address, datetime.now(UTC)
     try:
         with open_snapshot_capture(cluster, address) as capture:
-            digest = capture.save(path)
-            return SavedSnapshot(path, capture.facts(), started_at, digest)
+            digest, facts = capture.save(path), capture.facts()
     except HostError as error:  # as from take_snapshot
         raise SnapshotError.from_cause(error, state="the member was only read") from error
+    name, taken_at = CopyId(address.name), started_at.timestamp()
+    return Database(name, path, taken_at, known_digest=digest, facts=facts, read_at=started_at)

@@ -154,6 +154,11 @@ class DatabaseEdits:
     def __bool__(self) -> bool:
         return self != DatabaseEdits(revision=self.revision)
 
+    @property
+    def deleted_keys(self) -> frozenset[bytes]:
+        """The keys of the revoked leases."""
+        return frozenset(key for lease in self.revoke for key in lease.keys)
+
 
 def read_database_contents(path: Path) -> DatabaseContents:
     """Read a snapshot or a copy of ``member/snap/db``; all of its records are read once.

@@ -157,9 +157,9 @@ def describe_recovery_windows(catalog: Catalog) -> str:
     return f"point-in-time recovery is possible from {ranges}" if ranges else ""
 
 
-def describe_rebuilt_state(entry: CatalogEntry, rebuilt: RebuiltState | None) -> tuple[str, ...]:
+def describe_rebuilt_state(entry: CatalogEntry, rebuilt: RebuiltState) -> tuple[str, ...]:
     """Return notes for the operator about a state that was rebuilt for a recovery target; none for a plain snapshot."""
-    if entry.recovery_target is None or rebuilt is None:
+    if entry.recovery_target is None:
         return ()
     origin = (
         f"snapshot {entry.id} and the changes after it" if entry.segments else f"the history in snapshot {entry.id}"

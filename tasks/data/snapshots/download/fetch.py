@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import replace
 from pathlib import Path
 from typing import BinaryIO
 
@@ -31,13 +31,15 @@ from tasks.data.snapshots.database.contents import (
     append_checksum,
     check_local_disk_space,
 )
+from tasks.data.snapshots.database.file import Database
+from tasks.data.snapshots.display.snapshots import describe_rebuilt_state
 from tasks.data.snapshots.format.age_keys import DecryptionKeys, missing_age_key_remedy
 from tasks.data.snapshots.format.codec import decode_snapshot_stream
 from tasks.data.snapshots.format.manifest import Manifest
 from tasks.data.snapshots.segments.files import ChangeSegment, SegmentContents, read_segment
 from tasks.data.snapshots.segments.listing import read_segment_listing
 from tasks.data.snapshots.segments.rebuild import replay_changes_to_target, truncate_to_revision
-from tasks.data.snapshots.segments.recovery_target import RebuiltState, RecoveryTarget
+from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
 from tasks.data.snapshots.stores.base import PARALLEL_STORE_READS, SnapshotStore
 from tasks.data.snapshots.stores.confirmation import FailedReads
 from tasks.errors import (
@@ -61,20 +63,6 @@ _PREFETCH_BYTES = 8 << 20
 _OTHER_PATH_REMEDY = "give another path, or move it away"
 
 
-@dataclass(frozen=True)
-class FetchedSnapshot:
-    """A verified database file."""
-
-    entry: CatalogEntry  # the copy that it is from
-    path: Path
-    bytes: int
-    sha256: str
-    has_trailer: bool  # whether it ends with etcd's own SHA-256; false for a copy of `member/snap/db`
-    name: CopyId  # with a revision only for a state other than the snapshot's own
-    # Details of that other state; None for the snapshot's own, also if nothing has changed since
-    rebuilt: RebuiltState | None = None
-
-
 def download_snapshot(
     entry: CatalogEntry,
     store: SnapshotStore,
@@ -82,7 +70,7 @@ def download_snapshot(
     destination: Path,
     *,
     is_durable: bool = False,
-) -> FetchedSnapshot:
+) -> Database:
     """Fetch a snapshot, decrypted and decompressed, to a file that only its owner can read.
 
     An interruption leaves at most a hidden ``.NAME.part``, which the next fetch overwrites. If the destination already
@@ -104,14 +92,14 @@ def download_snapshot(
         ChangesUnreadable: Stored changes that the recovery target needs can't be read.
         Refused: The snapshot no longer contains the target revision.
     """
-    manifest, own_name = entry.manifest, CopyId(entry.id)
+    manifest = entry.manifest
+    fetched = Database(CopyId(entry.id), destination, entry.as_of, manifest.etcd_version, store=entry.store)
     if entry.recovery_target:  # its checksum is known only afterwards
         if not (destination.is_file() and destination.stat().st_size % SECTOR_BYTES == CHECKSUM_TRAILER_BYTES):
             check_name_unused(destination, _OTHER_PATH_REMEDY)
     elif _is_already_fetched(destination, manifest.db_bytes, manifest.db_sha256, manifest.id):
-        return FetchedSnapshot(
-            entry, destination, manifest.db_bytes, manifest.db_sha256, manifest.has_trailer, own_name
-        )
+        digest = DatabaseDigest(manifest.db_bytes, manifest.db_sha256, manifest.has_trailer, manifest.has_trailer)
+        return replace(fetched, known_digest=digest)
     partial = _partial_path(destination)
     # An interrupted fetch has left it; it is overwritten.
     leftover_bytes = partial.stat().st_size if partial.is_file() else 0
@@ -130,13 +118,12 @@ def download_snapshot(
             write = _make_writer(file, is_durable=is_durable)
             return _decode_and_write(manifest, store, keys, write, stream, hashed=not entry.recovery_target)
 
-        digest = VerifyingSnapshotReader(manifest, store, meter).read(write_database)
-        fetched = FetchedSnapshot(entry, destination, digest.bytes, digest.sha256, digest.has_trailer, own_name)
+        fetched = replace(fetched, known_digest=VerifyingSnapshotReader(manifest, store, meter).read(write_database))
         with _translate_disk_errors(destination):
             file.flush()
             if entry.recovery_target:
                 fetched = _rebuild_at_target(fetched, partial, entry, entry.recovery_target, store, keys)
-            if _is_already_fetched(destination, fetched.bytes, fetched.sha256, fetched.name):
+            if _is_already_fetched(destination, fetched.digest.bytes, fetched.digest.sha256, fetched.name):
                 return fetched
             if is_durable:
                 rename_durably(partial, destination, replace=False)
@@ -146,13 +133,13 @@ def download_snapshot(
 
 
 def _rebuild_at_target(
-    fetched: FetchedSnapshot,
+    fetched: Database,
     path: Path,
     entry: CatalogEntry,
     target: RecoveryTarget,
     store: SnapshotStore,
     keys: DecryptionKeys | None,
-) -> FetchedSnapshot:
+) -> Database:
     """Rebuild the file as of the recovery target, and append a new checksum."""
     if entry.segments:
         *segments, last = entry.segments
@@ -171,8 +158,14 @@ def _rebuild_at_target(
         _check_database_digest(entry.manifest, digest)
     if target.is_latest and digest.sha256 == entry.manifest.db_sha256:
         return fetched
-    name = entry.name.at_revision(rebuilt.revision)
-    return FetchedSnapshot(entry, fetched.path, digest.bytes, digest.sha256, True, name, rebuilt)
+    return replace(
+        fetched,
+        name=entry.name.at_revision(rebuilt.revision),
+        taken_at=rebuilt.time or entry.as_of,
+        notes=describe_rebuilt_state(entry, rebuilt),
+        known_digest=digest,
+        rebuilt=rebuilt,
+    )
 
 
 def _read_segments(

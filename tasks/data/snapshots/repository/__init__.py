@@ -47,7 +47,9 @@ from tasks.errors import (
     join_remedies,
     raise_if_errors,
 )
-lazy from tasks.data.snapshots.download.fetch import FetchedSnapshot, download_snapshot
+lazy from tasks.data.snapshots.database.file import Database
+lazy from tasks.data.snapshots.download.fetch import download_snapshot
+lazy from tasks.data.snapshots.verify.temporary_member import local_scratch_directory
 
 
 @dataclass(frozen=True)
@@ -71,7 +73,7 @@ class Repository:
 
     def fetch(
         self, entry: CatalogEntry, destination: Path, *, is_durable: bool = False, marks_damage: bool = True
-    ) -> FetchedSnapshot:
+    ) -> Database:
         """Download a state. A damaged copy is marked in its store, and the next store that has the state is used.
 
         Args:
@@ -94,7 +96,7 @@ class Repository:
                 emit("info", f"fetching {entry.id} from {other_copy.store}")
                 entry = other_copy
 
-    def download(self, entry: CatalogEntry, destination: Path, *, is_durable: bool = False) -> FetchedSnapshot:
+    def download(self, entry: CatalogEntry, destination: Path, *, is_durable: bool = False) -> Database:
         """Download exactly this store's copy, to test it; see :func:`~.download.fetch.download_snapshot`."""
         keys = self.decryption_keys if entry.manifest.encryption != "none" or entry.segments else None
         return download_snapshot(entry, self.stores[entry.store], keys, destination, is_durable=is_durable)
@@ -207,6 +209,13 @@ def reopen_repository(cluster: Cluster, catalogs: Iterable[Catalog]) -> Iterator
     """Open the stores again, with the catalogs that this run has read from them; close them when the block ends."""
     with open_cluster_stores(cluster) as stores:
         yield Repository(cluster, stores, tuple(catalogs), {})
+
+
+@contextmanager
+def open_stored_database(cluster: Cluster, catalogs: Iterable[Catalog], entry: CatalogEntry) -> Iterator[Database]:
+    """Fetch a state from stores that this run has read, and remove its file when the block ends."""
+    with reopen_repository(cluster, catalogs) as repository, local_scratch_directory() as scratch:
+        yield repository.fetch(entry, scratch / "snapshot.db")
 
 
 def read_repository(

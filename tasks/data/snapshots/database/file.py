@@ -1,0 +1,191 @@
+"""One type for a database file on this machine, whether it is from a store, a member, a data directory or a file."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Self
+
+from tasks.base.config.cluster import Cluster
+from tasks.base.copy_id import CopyId
+from tasks.data.snapshots.capture.data_dir_copy import DataDirListing
+from tasks.data.snapshots.capture.member import SnapshotSourceFacts
+from tasks.data.snapshots.database.bolt_file import BoltFile
+from tasks.data.snapshots.database.contents import (
+    CHECKSUM_TRAILER_BYTES,
+    SECTOR_BYTES,
+    DatabaseContents,
+    DatabaseDigest,
+    SnapshotHasher,
+    read_database_contents,
+)
+from tasks.data.snapshots.database.unpacking import detect_file_format, not_a_database_error
+from tasks.data.snapshots.replay.log_tail import LogTail
+from tasks.data.snapshots.segments.recovery_target import RebuiltState
+from tasks.data.snapshots.verify.temporary_member import (
+    local_scratch_directory,
+    serve_snapshot_temporarily,
+    verify_database_pages,
+)
+from tasks.errors import InputError, SnapshotDamaged
+from tasks.machines.etcd.members import HashKV
+from tasks.machines.install.download import fetch_worker_tools
+from tasks.machines.parallel import ContextThreadPool
+from tasks.machines.releases.etcd_tools import LocalEtcdBinaries
+from tasks.machines.timelines.previous_copies import DataDirProblem
+from tasks.machines.timelines.record import Timeline
+lazy from tasks.machines.etcd.client import EtcdClient
+
+_READ_BYTES = 1 << 20
+
+
+@dataclass(frozen=True)
+class Database:
+    """A database file on this machine, and where it is from. What its writer has found out is not computed again.
+
+    Args:
+        taken_at: Unix time of its state; for a file, when it was written.
+        version: The version of etcd that has written it; empty if unknown.
+        notes: What the operator has to know about this state.
+        store: Name of the store that it was fetched from; empty if it is from elsewhere.
+        rebuilt: The state that a snapshot was rebuilt to; None for the snapshot's own.
+        facts: For the manifest of a member's data, as of ``read_at``; None if it can only be imported.
+        timeline: The record in its data directory; None if unknown.
+        listing: The files of its data directory; None if a member has provided it, or if it is from elsewhere.
+        cluster_id: etcd's id of the cluster, according to that directory's log; empty if unknown.
+        problem: Why it may lack entries that the member knew to be committed; None if there is no sign of it.
+        tail: The entries of the log that it lacks; None if there is no log.
+        binaries: The programs that have read it; None for those of the cluster.
+        hashkv: The hash of its newest revision; None unless these have started on it.
+    """
+
+    name: CopyId
+    path: Path
+    taken_at: float
+    version: str = ""
+    notes: tuple[str, ...] = ()
+    known_digest: DatabaseDigest | None = None
+    known_contents: DatabaseContents | None = field(default=None, repr=False)
+
+    store: str = ""
+    rebuilt: RebuiltState | None = None
+
+    facts: SnapshotSourceFacts | None = None
+    read_at: datetime = field(default_factory=partial(datetime.now, UTC))
+    timeline: Timeline | None = None
+    listing: DataDirListing | None = None
+    cluster_id: str = ""
+    problem: DataDirProblem | None = None
+    tail: LogTail | None = field(default=None, repr=False)
+    binaries: LocalEtcdBinaries | None = None
+    hashkv: HashKV | None = None
+
+    @classmethod
+    def from_file(cls, path: Path) -> Self:
+        """Describe a plain file that the operator has named; raises ``InputError`` if it is no readable database."""
+        if detect_file_format(path) != "database":
+            raise not_a_database_error(path.name)
+        return cls(CopyId.of_file(path.name), path, path.stat().st_mtime)
+
+    @property
+    def host(self) -> str:
+        """Name of the host whose member or directory it was read from; empty if it is from elsewhere."""
+        if self.listing:
+            return self.listing.host
+        return self.name.host if self.name.kind == "directory" else ""
+
+    @property
+    def has_whole_log(self) -> bool:
+        """Whether it has all that its member knew to be committed. Only then, a directory's has a checksum."""
+        return self.problem is None
+
+    @cached_property
+    def digest(self) -> DatabaseDigest:
+        """Its size and checksums. Raises ``SnapshotDamaged`` if it is truncated, or does not match etcd's checksum."""
+        return self.known_digest or _read_digest(self.path)
+
+    @cached_property
+    def contents(self) -> DatabaseContents:
+        """Its revisions, leases, users and so on. Raises ``SnapshotDamaged`` if a record can't be read."""
+        return self.known_contents or read_database_contents(self.path)
+
+    def verify(self, cluster: Cluster) -> Database:
+        """Check its checksum, all pages and all records; return it with what that has shown.
+
+        Raises:
+            SnapshotError: It is damaged, or this machine has failed.
+        """
+        tools = fetch_worker_tools(cluster)
+        with ContextThreadPool(1) as pool:  # both read the whole file, in parallel on two cores
+            page_check = pool.submit(verify_database_pages, self.path, tools)
+            verified = replace(self, known_digest=self.digest, known_contents=self.contents)
+        page_check.result()
+        return verified
+
+    @contextmanager
+    def serve(self, cluster: Cluster, bump: int = 0) -> Iterator[EtcdClient]:
+        """Run a temporary member on a copy of it, until the block ends.
+
+        Args:
+            bump: See :func:`~tasks.data.snapshots.verify.temporary_member.restore_temporary_data_dir`.
+
+        Raises:
+            SnapshotError: etcd does not start.
+        """
+        tools = self.binaries or fetch_worker_tools(cluster)
+        with (
+            local_scratch_directory() as scratch,
+            serve_snapshot_temporarily(self.path, tools, scratch, skip_hash_check=True, bump=bump) as client,
+        ):
+            yield client
+
+    def compute_hash_like(self, cluster: Cluster, other_hash: HashKV) -> HashKV:
+        """Hash it so that it can be compared with a copy that may have been compacted further, as a busy cluster is.
+
+        Raises:
+            EtcdFlowsError: etcd does not start on it, or it lacks the revision of that hash.
+        """
+        with self.serve(cluster) as client:
+            if other_hash.compact_revision > 0:
+                client.compact(other_hash.compact_revision, client.timeout)
+            return client.hash_kv(other_hash.revision)
+
+
+def read_file_pieces(path: Path) -> Iterator[bytes]:
+    """Yield the content of a file.
+
+    Raises:
+        InputError: It can't be read.
+    """
+    try:
+        with path.open("rb") as file:
+            yield from iter(partial(file.read, _READ_BYTES), b"")
+    except OSError as error:
+        raise InputError(
+            f"{path} can't be read: {error.strerror}", remedy="correct the path or the file's permissions"
+        ) from error
+
+
+def _read_digest(path: Path) -> DatabaseDigest:
+    hasher = SnapshotHasher()
+    with BoltFile(path):  # first: a large file that is truncated need not be read
+        pass
+    for piece in read_file_pieces(path):
+        hasher.feed(piece)
+    digest = hasher.finish()
+    if digest.bytes % SECTOR_BYTES not in (0, CHECKSUM_TRAILER_BYTES):
+        pages = digest.bytes // SECTOR_BYTES * SECTOR_BYTES
+        raise _damaged_error(
+            f"{path.name} is truncated or extended: {digest.bytes} bytes is not a valid size for a database",
+            f"; if there is none, save a decompressed copy as copy.db, run `truncate -s {pages} copy.db`, and use that",
+        )
+    if digest.has_trailer and not digest.trailer_matches:
+        raise _damaged_error(f"{path.name} is damaged: checksum mismatch")
+    return digest
+
+
+def _damaged_error(message: str, alternative: str = "") -> SnapshotDamaged:
+    remedy = f"copy it again from its source, or use another snapshot{alternative}"
+    return SnapshotDamaged(message, state="nothing was changed", remedy=remedy)
