@@ -22,8 +22,8 @@ from tasks.base.output.blocks import Block, CommandLine, Headline, Notes, Table,
 from tasks.base.output.keys import KeyName
 from tasks.base.output.report import RenderOnly, Report, ReportPart
 from tasks.base.output.units import plural
-from tasks.data.cluster.data_dir_reader import DataDirReader
 from tasks.data.kubernetes.keys import parse_kubernetes_key
+from tasks.data.snapshots.capture.data_dir_reader import DataDirReader
 from tasks.data.snapshots.database.contents import SalvageVerdict
 from tasks.data.snapshots.database.unpacking import is_packed_file, unpack_snapshot_file
 from tasks.data.snapshots.salvage.index import Doubt

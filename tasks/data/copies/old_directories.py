@@ -35,13 +35,16 @@ from tasks.data.copies.marks import make_difference_mark, make_uncompared_pin_ma
 from tasks.data.copies.preserve import preserve_database
 from tasks.data.copies.stored_copies import describe_entry, list_stored_copies
 from tasks.data.copies.survey import CopySurvey
+from tasks.data.snapshots.capture.data_dir_reader import DataDirReader
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry, find_named_snapshot
 from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.repository import open_repository
-from tasks.errors import EtcdFlowsError, StoreError, raise_if_errors
+from tasks.data.snapshots.verify.temporary_member import local_scratch_directory
+from tasks.errors import EtcdFlowsError, InputError, SnapshotDamaged, StoreError, raise_if_errors
 from tasks.machines.install.identity import find_cluster_uuid
 from tasks.machines.plans.model import PreviousDataVerdict, StoredDataDir
 
+_REASON = "data that is no longer in use, from {}"
 _VERDICTS: dict[Containment, PreviousDataVerdict] = {
     Containment.CONTAINS: "equal",
     Containment.PRESUMABLY_CONTAINS: "not-compared",
@@ -84,10 +87,24 @@ class _RebuiltMember:
         return self.result == Containment.DIVERGED and self.is_of_cluster and self.is_listed and has_majority
 
 
-def store_rebuilt_member(
-    state: ClusterState, read_dir: Database, reason: str, diverged_members: Collection[str]
-) -> StoredDataDir:
+def preserve_given_up_dir(state: ClusterState, name: CopyId) -> StoredDataDir:
+    """Store a directory that no longer counts, so that it can be removed. Its snapshot stays out of the inventory.
+
+    Raises:
+        EtcdFlowsError: It can't be read or stored.
+    """
+    with local_scratch_directory() as scratch:
+        database = DataDirReader(state.cluster, state.facts, scratch).read(name)
+        database = replace(
+            database, timeline=None, facts=database.facts and replace(database.facts, origin_cluster_id="")
+        )
+        return StoredDataDir(preserve_database(state, database, _REASON.format(name)))
+
+
+def preserve_rebuilt_member(state: ClusterState, name: CopyId, diverged_members: Collection[str]) -> StoredDataDir:
     """Compare the data of a stopped member with the cluster's, store it, and record the result.
+
+    Damaged data can't be stored, and stays where it is.
 
     Args:
         diverged_members: The members that were seen to differ from the majority; by now, that revision may be
@@ -96,6 +113,17 @@ def store_rebuilt_member(
     Raises:
         EtcdFlowsError: It can't be stored, and the cluster may lack its writes; or the result can't be recorded.
     """
+    with local_scratch_directory() as scratch:
+        try:
+            read_dir = DataDirReader(state.cluster, state.facts, scratch).read(name)
+        except (InputError, SnapshotDamaged) as error:
+            text = f"its data can't be read, and stays in {name.path}: "
+            emit("warning", Message(text, error.message), host=name.host)
+            return StoredDataDir()
+        return _compare_and_store(state, read_dir, diverged_members)
+
+
+def _compare_and_store(state: ClusterState, read_dir: Database, diverged_members: Collection[str]) -> StoredDataDir:
     member, name = _compare_with_cluster(state, read_dir, diverged_members), read_dir.host
     if is_enough(member.result, Purpose.SKIP_STORING) and not member.is_of_cluster:
         emit("detail", f"the other members have all of its data (revision {member.data.revision})", host=name)
@@ -103,7 +131,7 @@ def store_rebuilt_member(
     if outvoted := _find_outvoted_snapshot(member):
         return StoredDataDir(outvoted.name, _VERDICTS[Containment.DIVERGED], is_outvoted=True)
     try:
-        snapshot_id = preserve_database(state, read_dir, reason)
+        snapshot_id = preserve_database(state, read_dir, _REASON.format(read_dir.name))
     except EtcdFlowsError as error:
         may_stay_on_host = isinstance(error, StoreError) and member.is_listed
         if not is_enough(member.result, Purpose.KEEP_ONLY_ON_HOST if may_stay_on_host else Purpose.SKIP_STORING):

@@ -23,7 +23,6 @@ from tasks.base.messages import Command, Message, Options
 from tasks.base.next_steps import NextStep, run_step
 from tasks.base.output.progress import emit
 from tasks.base.overrides import Override
-from tasks.data.cluster.data_dir_reader import DataDirReader
 from tasks.data.cluster.state import UNMANAGED_TIMELINE, ClusterState
 from tasks.data.copies.containment import Purpose, contains
 from tasks.data.copies.data_copy import DataCopy
@@ -31,11 +30,11 @@ from tasks.data.copies.hash_readers import HashReader, open_hash_reader
 from tasks.data.copies.host_copies import explain_unreadable_dir
 from tasks.data.copies.inventory import Inventory, explain_candidate
 from tasks.data.copies.survey import CopySurvey
+from tasks.data.snapshots.capture.data_dir_reader import DataDirReader
 from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.replay.log_tail import LogTail
 from tasks.errors import EtcdFlowsError, InputError, Refused, SnapshotDamaged, SnapshotError
 from tasks.machines.timelines import rules
-from tasks.machines.timelines.host_timelines import get_data_dir_timeline
 from tasks.machines.timelines.previous_copies import UnreadCopy
 
 #: Number of copies from before earlier restores that are offered, too, if the operator has to choose.
@@ -126,6 +125,11 @@ class RestoreSurvey:
     state: ClusterState
     copies: CopySurvey
     reader: DataDirReader
+
+    @property
+    def databases(self) -> tuple[Database, ...]:
+        """The directories that were copied to this machine so far."""
+        return tuple(filter(None, self.copies.read_dirs.values()))
 
     def list_unread_dirs(self) -> list[UnreadCopy]:
         """Return the directories that members have used, and that could not be read, or only in part."""
@@ -265,8 +269,6 @@ def copy_named_data_dir(state: ClusterState, location: CopyId, reader: DataDirRe
         return reader.copy_and_inspect(state.cluster.hosts[0], Path(location).absolute(), is_local=True)
     if host.name not in state.facts:
         raise InputError(f"{host.name} does not respond", remedy="name a directory on another host")
-    data_dirs = state.facts[host.name].data_dir
     if Path(path) == Path(host.paths.data_dir):
-        path = data_dirs.path
-    directory = next((directory for directory in data_dirs.all if directory.path == path.removesuffix("/member")), None)
-    return reader.copy_and_inspect(host, path, get_data_dir_timeline(directory) if directory else None)
+        location = CopyId.of_directory(host.name, state.facts[host.name].data_dir.path)
+    return reader.read(location)

@@ -81,6 +81,11 @@ def claimed_timelines(facts: HostFacts) -> list[Timeline]:
     return [timeline for record in records if (timeline := parse_timeline(record))]
 
 
+def get_timeline_at(facts: HostFacts, path: str) -> Timeline | None:
+    """The timeline of the data directory with this path; None if there is none, or if that is unknown."""
+    return get_data_dir_timeline(next((other for other in facts.data_dir.all if other.path == path), None))
+
+
 def get_timeline_in_use(facts: HostFacts) -> Timeline | None:
     """The timeline of the data directory that the member uses; None if it has no data, or if that is unknown."""
     return get_data_dir_timeline(facts.data_dir.in_use)

@@ -15,7 +15,7 @@ DataDirProblem = Literal["damaged", "no-database", "damaged-log", "no-log"]
 UnreadReason = Literal[
     "unreachable", "no-data", "outdated", DataDirProblem, "not-read", "log-not-read", "store", "unusable"
 ]
-#: Why the end of a member's log is not applied; :mod:`tasks.operations.restore.last_writes` has the rules.
+#: Why the end of a member's log is not applied; :mod:`tasks.data.copies.last_writes` has the rules.
 LogObstacle = Literal[
     "overtaken", "other-data", "later-data", "unread-copy", "other-entries", "gap", "no-database", "replay-failed"
 ]

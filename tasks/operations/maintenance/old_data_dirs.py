@@ -9,6 +9,7 @@ import shlex
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from functools import partial
 
 from tasks.base.config.cluster import Host
 from tasks.base.copy_id import CopyId
@@ -20,7 +21,7 @@ from tasks.base.untrusted_input import translate_parse_errors
 from tasks.data.cluster.readable_snapshots import plan_opening
 from tasks.data.cluster.state import ClusterState
 from tasks.data.copies.missing_data import describe_missing_heads
-from tasks.data.copies.old_directories import find_heads_on_hosts, is_directory_stored
+from tasks.data.copies.old_directories import find_heads_on_hosts, is_directory_stored, preserve_given_up_dir
 from tasks.data.copies.retention_rules import SAFETY_SNAPSHOT_KEEP_DAYS
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry
 from tasks.data.snapshots.repository import open_repository
@@ -36,11 +37,7 @@ from tasks.machines.ssh.errors import is_transient_host_error
 from tasks.machines.ssh.shell import Shell, open_shell
 from tasks.machines.timelines.host_timelines import get_data_dir_timeline
 from tasks.machines.timelines.record import TimelineSource, timeline_start_time
-from tasks.operations.shared_steps.store_data_dirs import (
-    StoreDataDirAsSnapshot,
-    plan_data_dir_storage,
-    store_given_up_data,
-)
+from tasks.operations.shared_steps.store_data_dirs import StoreDataDirAsSnapshot, plan_data_dir_storage
 
 
 @dataclass(frozen=True)
@@ -226,21 +223,20 @@ def require_verified_backup(entries: Iterable[CatalogEntry], timeline_number: in
 def plan_old_data_storage(pruning: DataDirPruning, accept: Collection[str]) -> Phase:
     """Plan to store the directories to remove as snapshots, except those that have a verified one already."""
     why = "other snapshots may not contain all of its data"
-    paths = dict[Step, str]()
+    directories = dict[Step, CopyId]()
     for host_name in pruning.old_dirs:
         for old_dir in pruning.dirs_to_remove(host_name):
-            path = old_dir.path
-            if not old_dir.has_data or is_directory_stored(
-                CopyId.of_directory(host_name, path), old_dir.last_written, pruning.snapshots
-            ):
+            path, name = old_dir.path, CopyId.of_directory(host_name, old_dir.path)
+            if not old_dir.has_data or is_directory_stored(name, old_dir.last_written, pruning.snapshots):
                 continue
             summary = (
                 f"store {path} ({format_size(old_dir.bytes)}) as a snapshot, which is kept for "
                 f"{SAFETY_SNAPSHOT_KEEP_DAYS} days"
             )
             step = Step(host_name, f"store-{path.rpartition('/')[2]}", summary, StoreDataDirAsSnapshot(path), why)
-            paths[step] = path
-    return plan_data_dir_storage(pruning.state, "store old data", paths, accept, store_given_up_data, needs="upload")
+            directories[step] = name
+    preserve = partial(preserve_given_up_dir, pruning.state)
+    return plan_data_dir_storage("store old data", directories, accept, preserve, needs="upload")
 
 
 def plan_old_data_verification(storage: Phase, accept: Collection[str]) -> Phase:

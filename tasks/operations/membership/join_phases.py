@@ -9,12 +9,13 @@ from functools import partial
 
 from tasks.base.config.cluster import Host
 from tasks.base.config.commands import build_member_command
+from tasks.base.copy_id import CopyId
 from tasks.base.messages import Command, Message
 from tasks.data.cluster.facts import gather_facts
 from tasks.data.cluster.inspect import inspect_members
 from tasks.data.cluster.quorum import Quorum
 from tasks.data.cluster.state import ClusterState
-from tasks.data.copies.old_directories import find_prepared_heads
+from tasks.data.copies.old_directories import find_prepared_heads, preserve_rebuilt_member
 from tasks.data.kubernetes.api_server import find_failing_api_servers, plan_api_check, plan_control_plane_restart
 from tasks.errors import HealthCheckFailed, Refused
 from tasks.machines.hosts.kinds import get_host_kind
@@ -40,11 +41,7 @@ from tasks.operations.shared_steps.member_list import (
     RemoveFromMemberList,
 )
 from tasks.operations.shared_steps.phases import plan_address_updates, plan_hash_comparison, plan_member_list_change
-from tasks.operations.shared_steps.store_data_dirs import (
-    StoreDataDirAsSnapshot,
-    plan_data_dir_storage,
-    store_data_of_member,
-)
+from tasks.operations.shared_steps.store_data_dirs import StoreDataDirAsSnapshot, plan_data_dir_storage
 
 #: The shortest time without progress, in seconds, after which the wait for a learner fails.
 _MIN_LEARNER_IDLE_SECONDS = 60.0
@@ -76,13 +73,14 @@ def stop_previous_member(join: MemberJoin) -> Phase:
 
 def store_previous_data(join: MemberJoin, accept: Collection[str]) -> Phase:
     """Plan to store the host's data as a snapshot, and to compare it with the cluster's."""
-    paths, path = dict[Step, str](), join.previous_data_dir
+    directories, path = dict[Step, CopyId](), join.previous_data_dir
     if path and join.state.cluster.snapshots.stores:
         summary = f"store the data in {path} as a snapshot, if it can be read"
-        paths[Step(join.host.name, "store", summary, StoreDataDirAsSnapshot(path))] = path
-    store = partial(store_data_of_member, diverged_members=join.diverged_members)
+        step = Step(join.host.name, "store", summary, StoreDataDirAsSnapshot(path))
+        directories[step] = CopyId.of_directory(join.host.name, path)
+    preserve = partial(preserve_rebuilt_member, join.state, diverged_members=join.diverged_members)
     # It needs no store if the member is only behind, which shows when its data is read.
-    return plan_data_dir_storage(join.state, "store the previous data", paths, accept, store, needs="keys")
+    return plan_data_dir_storage("store the previous data", directories, accept, preserve, needs="keys")
 
 
 def remove_previous_member(join: MemberJoin) -> Phase:

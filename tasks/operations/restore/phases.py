@@ -9,6 +9,7 @@ from functools import partial
 
 from tasks.base.config.cluster import Host
 from tasks.base.output.units import format_size, plural
+from tasks.data.copies.previous_dirs import Replacement
 from tasks.data.kubernetes.api_server import plan_api_check
 from tasks.data.snapshots.capture.tasks import take_snapshot
 from tasks.data.snapshots.repository.pending_changes import upload_pending_changes
@@ -40,7 +41,6 @@ from tasks.operations.restore.previous_data import (
     store_members_without_files,
     store_source,
 )
-from tasks.operations.restore.previous_snapshots import Replacement
 from tasks.operations.restore.raft_index import choose_first_index
 from tasks.operations.restore.unpack import PushSnapshot, UnpackSnapshot
 from tasks.operations.restore.verification import (

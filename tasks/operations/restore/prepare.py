@@ -219,15 +219,16 @@ def _compare_source(state: ClusterState, source: RestoreSource, request: Restore
         comparison = replace(comparison, required_hosts=(), unread=tuple(UnreadCopy(name, reason) for name in names))
     unread_stores = [UnreadCopy(name, "store") for name in others.unread_stores]
     unread_stores += dict.fromkeys(UnreadCopy(error.store, "unusable") for error in others.unusable_data)
-    unread_logs = list(others.unread_logs)
-    if others.logged is None:  # only a leader tells a member that its last entries are committed
+    if source.last_writes:
+        unread_logs = list(source.last_writes.unread_logs)
+        comparison = replace(comparison, logged=source.last_writes.logged)
+    else:  # only a leader tells a member that its last entries are committed
         copies = [copy for copy in comparison.compared if copy.host and copy.host not in state.views]
-        unread_logs += [UnreadCopy(copy.name, "log-not-read") for copy in copies if copy.name != source.name]
+        unread_logs = [UnreadCopy(copy.name, "log-not-read") for copy in copies if copy.name != source.name]
     return replace(
         comparison.updated_with((), [*unread_logs, *unread_stores]),
         # A restore of the newest data is rolled back if there are later writes.
         has_later_writes=bool(state.views) and request.choice.is_explicit,
-        logged=others.logged or (),
     )
 
 

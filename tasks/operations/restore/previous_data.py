@@ -28,6 +28,13 @@ from tasks.data.cluster.safety_snapshot import (
 )
 from tasks.data.cluster.state import ClusterState, data_dir_timeline_number, unmanaged_timeline_number
 from tasks.data.copies.preserve import preserve_database
+from tasks.data.copies.previous_dirs import (
+    PREVIOUS_DATA_REASON,
+    Replacement,
+    describe_interrupted_replacement,
+    group_equal_members,
+    store_previous_data_dirs,
+)
 from tasks.data.snapshots.capture.data_dir_copy import list_remote_data_dir
 from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.format.manifest import SnapshotKind
@@ -48,19 +55,11 @@ from tasks.operations.restore.contents import list_revoked_leases
 from tasks.operations.restore.hooks import pending_hook_names
 from tasks.operations.restore.loss import Loss, RestoredOrigin, compute_loss
 from tasks.operations.restore.model import Restore
-from tasks.operations.restore.previous_snapshots import (
-    PREVIOUS_DATA_REASON,
-    PreviousDataDir,
-    Replacement,
-    describe_interrupted_replacement,
-    group_equal_members,
-    store_previous_data_dirs,
-)
 
 _PREVIOUS_DATA_TASK = "store-previous-data"
 
 
-def list_unstored_data_dirs(state: ClusterState) -> list[PreviousDataDir]:
+def list_unstored_data_dirs(state: ClusterState) -> list[CopyId]:
     """Return the directories that a committed restore has replaced, and has not stored yet. Pure."""
     if not state.cluster.snapshots.stores:
         return []
@@ -74,7 +73,7 @@ def list_unstored_data_dirs(state: ClusterState) -> list[PreviousDataDir]:
             # If the other hosts were reset after the commit, the directory's timeline is the current one again.
             is_replaced = number != state.current_timeline_number or _was_switched_from(facts, directory, number)
             if directory.path in noted_paths and not is_served and is_replaced:
-                unstored.append(PreviousDataDir(name, directory.path))
+                unstored.append(CopyId.of_directory(name, directory.path))
     return unstored
 
 
@@ -100,19 +99,19 @@ def _must_be_stored(restore: Restore, name: str) -> bool:
     return may_differ and Override.NO_SAFETY_SNAPSHOT not in request.accept
 
 
-def list_data_dirs_to_store(restore: Restore) -> list[PreviousDataDir]:
+def list_data_dirs_to_store(restore: Restore) -> list[CopyId]:
     """Return what a restore stores: directories in use that may have other writes, and those left by others. Pure."""
     state = restore.state
     directories = list_unstored_data_dirs(state)
     for name, state_file in restore.previous_state_files.items():
         in_use = state.facts[name].data_dir.in_use
-        directory = PreviousDataDir(name, state_file.data_dir)
-        if _must_be_stored(restore, directory.name) and in_use and not in_use.prepared and in_use.has_data:
+        directory = CopyId.of_directory(name, state_file.data_dir)
+        if _must_be_stored(restore, directory) and in_use and not in_use.prepared and in_use.has_data:
             directories.append(directory)
     return sorted(set(directories)) if state.cluster.snapshots.stores else []
 
 
-def find_kept_source_dir(restore: Restore) -> PreviousDataDir | None:
+def find_kept_source_dir(restore: Restore) -> CopyId | None:
     """Return the directory in use that still has the data to restore after the stop; None if there is none. Pure."""
     source = restore.data.source.original
     facts, state_file = restore.state.facts.get(source.host), restore.previous_state_files.get(source.host)
@@ -120,10 +119,10 @@ def find_kept_source_dir(restore: Restore) -> PreviousDataDir | None:
         return None
     if source.listing is None and not facts.data_dir.is_open:
         return None
-    return PreviousDataDir(source.host, state_file.data_dir)
+    return CopyId.of_directory(source.host, state_file.data_dir)
 
 
-def list_data_dirs_to_note(restore: Restore) -> list[PreviousDataDir]:
+def list_data_dirs_to_note(restore: Restore) -> list[CopyId]:
     """Return what another run has to store if this one is interrupted after its commit. Pure."""
     source_dir = find_kept_source_dir(restore) if restore.cluster.snapshots.stores else None
     return sorted({*list_data_dirs_to_store(restore), *filter(None, [source_dir])})
@@ -142,7 +141,7 @@ def list_members_without_files(restore: Restore) -> list[ComparedCopy]:
 
 def compute_planned_loss(restore: Restore) -> Loss:
     """Return what a restore will lose, with the paths that the directories have before it. Pure."""
-    names: set[str] = {directory.name for directory in list_data_dirs_to_store(restore)}
+    names: set[str] = set(list_data_dirs_to_store(restore))
     names |= {copy.name for copy in list_members_without_files(restore)}
     names |= {name for name, new_name in restore.moved_dirs.items() if new_name in names}
     origin, state = _describe_origin(restore, restore.data.source.name, ""), restore.state
@@ -192,7 +191,7 @@ def check_previous_data_can_be_stored(restore: Restore, context: RunContext) -> 
     try:
         check_any_store_accepts_objects(cluster)
         sizes = [
-            _measure_data_dir(cluster.host(first.host), current_paths.get(first.name, first.path))
+            _measure_data_dir(cluster.host(first.host), current_paths.get(first, first.path))
             for first, *_ in group_equal_members(directories, restore.comparison)
         ]
         # All copies, and one more for the temporary member.
@@ -256,7 +255,7 @@ def store_source(restore: Restore, context: RunContext) -> None:
         _remove_note(database.host, context)
 
 
-def plan_note(state: ClusterState, host: Host, directories: Collection[PreviousDataDir]) -> Step | None:
+def plan_note(state: ClusterState, host: Host, directories: Collection[CopyId]) -> Step | None:
     """Plan to note on a host which of its directories are to be stored; None if its note says that already."""
     paths = [directory.path for directory in directories if directory.host == host.name]
     if paths == state.facts[host.name].file(unstored_data_path(host)).text.splitlines():
@@ -271,7 +270,7 @@ def _plan_note_write(host: Host, paths: Sequence[str], summary: str) -> Step:
 
 
 def plan_previous_data_storage(
-    state: ClusterState, directories: Sequence[PreviousDataDir], replacement: Replacement, accept: Collection[str]
+    state: ClusterState, directories: Sequence[CopyId], replacement: Replacement, accept: Collection[str]
 ) -> ClusterPhase:
     """Plan to store each directory that no other copy contains, and to clear the notes.
 
@@ -300,14 +299,14 @@ def plan_rest_of_interrupted_restore(state: ClusterState, accept: Collection[str
 
 def _store_and_clear_notes(
     state: ClusterState,
-    directories: Sequence[PreviousDataDir],
+    directories: Sequence[CopyId],
     replacement: Replacement,
     accept: Collection[str],
     context: RunContext,
 ) -> None:
     outcome = context.outcome
     reachable = [directory for directory in directories if directory.host not in outcome.lost_hosts]
-    unreachable = [UnreadCopy(directory.name, "unreachable") for directory in directories if directory not in reachable]
+    unreachable = [UnreadCopy(directory, "unreachable") for directory in directories if directory not in reachable]
     earlier_comparison = add_member_snapshots(replacement.comparison, outcome).updated_with((), unreachable)
     outcome.comparison, errors = store_previous_data_dirs(state, reachable, replacement, earlier_comparison)
     try:

@@ -4,7 +4,7 @@ Nothing is stored here, so ``--plan`` does the same as the run.
 """
 
 import os
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,34 +13,27 @@ from tasks.base.messages import Message, Options
 from tasks.base.output.progress import emit
 from tasks.base.output.units import plural
 from tasks.base.overrides import Override
-from tasks.data.cluster.data_dir_reader import DataDirReader
 from tasks.data.cluster.state import UNMANAGED_TIMELINE, ClusterState
 from tasks.data.copies.data_copy import DataCopy
 from tasks.data.copies.host_copies import describe_read_data_dir, read_running_members
 from tasks.data.copies.inventory import Inventory
+from tasks.data.copies.last_writes import add_last_writes, add_last_writes_to_named_data, has_logged_writes
 from tasks.data.copies.latest import find_skipped_newer_snapshots
+from tasks.data.copies.member_database import read_member_database
 from tasks.data.copies.restore_choice import RestoreSurvey, choose_data_to_restore, copy_named_data_dir
 from tasks.data.copies.restored_data import compare_only_head
 from tasks.data.copies.survey import CopySurvey
+from tasks.data.snapshots.capture.data_dir_reader import DataDirReader
 from tasks.data.snapshots.catalog import Catalog, find_named_snapshot
 from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.database.unpacking import is_packed_file
 from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.repository.pending_changes import open_repository_with_pending_changes
-from tasks.errors import EtcdFlowsError, Refused, SnapshotDamaged, SnapshotError, StoreCorrupt, join_remedies
+from tasks.errors import Refused, SnapshotDamaged, SnapshotError, StoreCorrupt, join_remedies
 from tasks.health.advice.newest_backup import summarize_backups
 from tasks.health.advice.restore import build_salvage_command, list_other_sources
 from tasks.machines.install.identity import find_cluster_uuid
-from tasks.machines.timelines.previous_copies import UnreadCopy
 from tasks.operations.restore.fetch_source import add_store_contents, fetch_source, fetch_stored_source, find_fallback
-from tasks.operations.restore.last_writes import (
-    TailObstacle,
-    apply_last_writes,
-    find_later_copy,
-    get_log_position,
-    list_logged_writes,
-)
-from tasks.operations.restore.member_source import fetch_from_member
 from tasks.operations.restore.model import SnapshotChoice
 from tasks.operations.restore.source import RestoreSource
 
@@ -172,13 +165,14 @@ def _fetch_head(
             raise
     if head.kind != "member":
         read_dir = survey.read_data_dir(head)
-        return add_store_contents(state.cluster, _describe_data_dir(state, read_dir), repository) if read_dir else None
+        return _describe_data_dir(state, read_dir, repository) if read_dir else None
     try:
-        source = fetch_from_member(state, copies.members.statuses[head.host], survey.reader)
+        database = read_member_database(state, copies.members.statuses[head.host], survey.reader)
     except SnapshotError as error:  # without a quorum, nobody can create etcd's users for etcd-flows
         emit("warning", Message("copying its data directory instead: ", error.message), host=head.host)
         copies.members = copies.members.without(head.host)
         return None
+    source = RestoreSource(database, state.cluster.name, timeline=copies.members.copies[head.host].timeline)
     return add_store_contents(state.cluster, source, repository)
 
 
@@ -207,31 +201,14 @@ def _complete_newest_data(source: RestoreSource, survey: RestoreSurvey, inventor
     if compared and not head.is_stored:
         revisions = "; ".join(sorted(f"{copy.host} revision {copy.revision}" for copy in compared))
         notes = (f"the newest data of {plural(len(compared), 'member')} is restored ({revisions})", *notes)
-    others = replace(source.others, comparison=compare_only_head(survey.state, inventory, survey.list_unread_dirs()))
-    timeline_number = max(source.timeline, head.timeline or UNMANAGED_TIMELINE)
-    source = replace(source, timeline=timeline_number, notes=notes, others=others)
-    return _add_last_writes(source, head, survey, inventory.undecided)
-
-
-def _add_last_writes(
-    source: RestoreSource, data: DataCopy, survey: RestoreSurvey, copies: Iterable[DataCopy]
-) -> RestoreSource:
-    """Apply the end of a log, if the rules allow that.
-
-    Args:
-        data: The source, as a copy.
-        copies: The copies that count against it, if they are later.
-    """
-    tails, unread_logs = survey.read_log_tails(data.cluster_id, source.contents.consistent_index)
-    position = replace(data, revision=max(data.revision, source.revision))
-    later_copy = find_later_copy(position, copies)
-    obstacle = TailObstacle("later-data", later_copy.name) if later_copy else None
-    if source.name.revision_text:  # they do not show which entries they are from
-        obstacle, tails = TailObstacle("later-data", source.name), [tail for tail in tails if tail.applied_index]
-    source, logged = apply_last_writes(survey.state.cluster, source, tails, obstacle, survey.reader.scratch)
-    read_dirs = tuple(filter(None, survey.copies.read_dirs.values()))
-    others = replace(source.others, read_dirs=read_dirs, logged=tuple(logged), unread_logs=tuple(unread_logs))
-    return replace(source, others=others)
+    comparison = compare_only_head(survey.state, inventory, survey.list_unread_dirs())
+    return replace(
+        source,
+        timeline=max(source.timeline, head.timeline or UNMANAGED_TIMELINE),
+        notes=notes,
+        last_writes=add_last_writes(survey, source.original, head, inventory.undecided),
+        others=replace(source.others, comparison=comparison, read_dirs=survey.databases),
+    )
 
 
 def _fetch_named_data_dir(state: ClusterState, location: CopyId, scratch: Path) -> RestoreSource:
@@ -241,40 +218,31 @@ def _fetch_named_data_dir(state: ClusterState, location: CopyId, scratch: Path) 
     for name, copy in members.copies.items():
         if copy.name == location:
             try:
-                source = add_store_contents(state.cluster, fetch_from_member(state, members.statuses[name], reader))
+                database = read_member_database(state, members.statuses[name], reader)
             except SnapshotError:
                 break
+            source = RestoreSource(database, state.cluster.name, timeline=copy.timeline)
+            source = add_store_contents(state.cluster, source)
             return source if members.statuses[name].has_leader else _complete_named_data(state, source, copy, scratch)
     read_dir = copy_named_data_dir(state, location, reader)
-    source = add_store_contents(state.cluster, _describe_data_dir(state, read_dir))
-    source = replace(source, others=replace(source.others, read_dirs=(read_dir,)))
-    if read_dir.tail and list_logged_writes(read_dir.tail, get_log_position(read_dir), None):
+    source = _describe_data_dir(state, read_dir)
+    if has_logged_writes(read_dir):
         return _complete_named_data(state, source, describe_read_data_dir(read_dir, source.timeline), scratch)
-    return source
+    return replace(source, others=replace(source.others, read_dirs=(read_dir,)))
 
 
 def _complete_named_data(state: ClusterState, source: RestoreSource, data: DataCopy, scratch: Path) -> RestoreSource:
-    """Add the last writes to a member's data. Only all other copies of its etcd cluster show whether they count."""
     survey = _start_survey(state, source.others.catalogs, scratch)
-    survey.copies.read_dirs |= {read_dir.name: read_dir for read_dir in source.others.read_dirs}
-    try:
-        for copy in survey.copies.take_inventory().containers:
-            if copy.kind == "directory" and copy.cluster_id == data.cluster_id and not copy.is_left_behind:
-                survey.read_data_dir(copy)
-        return _add_last_writes(source, data, survey, survey.copies.take_inventory().containers)
-    except EtcdFlowsError as error:  # data that is named must not depend on other hosts
-        emit("warning", Message("the end of its write-ahead log is not applied: ", error.message))
-    tails = [read_dir.tail for read_dir in source.others.read_dirs if read_dir.tail]
-    source, logged = apply_last_writes(state.cluster, source, tails, TailObstacle("unread-copy"), scratch)
-    unread_logs = () if tails else (UnreadCopy(source.name, "log-not-read"),)
-    return replace(source, others=replace(source.others, logged=tuple(logged), unread_logs=unread_logs))
+    last_writes = add_last_writes_to_named_data(survey, source.original, data)
+    return replace(source, last_writes=last_writes, others=replace(source.others, read_dirs=survey.databases))
 
 
-def _describe_data_dir(state: ClusterState, read_dir: Database) -> RestoreSource:
+def _describe_data_dir(state: ClusterState, read_dir: Database, repository: Repository | None = None) -> RestoreSource:
     """Describe a data directory that was copied to this machine; verify its database unless the replay has."""
     note = f"{read_dir.name}: read from a copy of the data directory"
     if not read_dir.has_whole_log:
         note += ", without its write-ahead log, or without the end of it"
         read_dir = read_dir.verify(state.cluster)
     timeline = read_dir.timeline.number if read_dir.timeline else 0
-    return RestoreSource(read_dir, state.cluster.name, timeline=timeline, notes=(note,))
+    source = RestoreSource(read_dir, state.cluster.name, timeline=timeline, notes=(note,))
+    return add_store_contents(state.cluster, source, repository)

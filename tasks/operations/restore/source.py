@@ -7,11 +7,12 @@ from dataclasses import dataclass, field
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.copy_id import CopyId
+from tasks.data.copies.last_writes import LastWrites
 from tasks.data.snapshots.catalog import Catalog, UnusableNewerData
 from tasks.data.snapshots.database.contents import DatabaseContents
 from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.format.manifest import ManifestMember
-from tasks.machines.timelines.previous_copies import DataComparison, LoggedWrites, UnreadCopy
+from tasks.machines.timelines.previous_copies import DataComparison, LoggedWrites
 from tasks.machines.timelines.record import TimelineSource
 
 
@@ -26,8 +27,6 @@ class OtherCopies:
         unusable_data: What the stores have beyond that backup, and can't be used here.
         read_dirs: The data directories that were copied to this machine.
         comparison: The comparison with the source, if that was needed to choose it; otherwise None.
-        logged: The writes at the ends of the members' logs; None if these were not read.
-        unread_logs: The members that run without their logs.
         owner: The cluster whose stores these are; None if none was read.
     """
 
@@ -37,8 +36,6 @@ class OtherCopies:
     unusable_data: tuple[UnusableNewerData, ...] = ()
     read_dirs: tuple[Database, ...] = field(default=(), repr=False)
     comparison: DataComparison | None = None
-    logged: tuple[LoggedWrites, ...] | None = None
-    unread_logs: tuple[UnreadCopy, ...] = ()
     owner: Cluster | None = field(default=None, repr=False)
 
     @property
@@ -58,7 +55,7 @@ class RestoreSource:
         timeline: Number of its timeline; 0 if unknown.
         kubernetes_versions: The versions of Kubernetes, as in a manifest; empty if unknown.
         notes: Notes for the plan.
-        replayed: A copy with the last writes of a member's log; None unless there are such, and they are restored.
+        last_writes: What the ends of the members' logs add; None if these were not read.
     """
 
     original: Database
@@ -67,7 +64,7 @@ class RestoreSource:
     timeline: int = 0
     kubernetes_versions: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
-    replayed: Database | None = None
+    last_writes: LastWrites | None = None
     others: OtherCopies = field(default_factory=OtherCopies)
 
     @property
@@ -78,7 +75,7 @@ class RestoreSource:
     @property
     def database(self) -> Database:
         """The data with all writes that are restored."""
-        return self.replayed or self.original
+        return (self.last_writes and self.last_writes.database) or self.original
 
     @property
     def contents(self) -> DatabaseContents:
@@ -99,4 +96,5 @@ class RestoreSource:
     @property
     def applied_logs(self) -> list[LoggedWrites]:
         """The writes from members' logs that it has beyond ``revision``."""
-        return [writes for writes in self.others.logged or () if writes.obstacle is None]
+        logged = self.last_writes.logged if self.last_writes else ()
+        return [writes for writes in logged if writes.obstacle is None]

@@ -52,7 +52,7 @@ def run_trial_start(restore: Restore, context: RunContext) -> None:
         SnapshotError: etcd can't use the data.
     """
     cluster, data = context.cluster, restore.data
-    tools = data.file.binaries if data.file.hashkv or data.source.replayed else None
+    tools = data.file.binaries if data.file.hashkv or data.file != data.source.original else None
     has_started = tools is not None and tools.version == cluster.release.version
     # Meanwhile, etcdutl writes the log of each member here, which must not fail for lack of space.
     needed = (0 if has_started else data.file.digest.bytes) + MEMBER_DISK_OVERHEAD_BYTES * (1 + len(cluster.hosts))

@@ -11,8 +11,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from tasks.data.cluster.data_dir_reader import DataDirReader
+from tasks.data.copies.last_writes import get_log_position, list_logged_writes
 from tasks.data.snapshots.capture.data_dir_copy import list_local_data_dir, list_remote_data_dir
+from tasks.data.snapshots.capture.data_dir_reader import DataDirReader
 from tasks.data.snapshots.database.bolt_file import META_PAGES_BYTES
 from tasks.data.snapshots.database.contents import CHECKSUM_TRAILER_BYTES, SECTOR_BYTES, read_database_contents
 from tasks.data.snapshots.database.file import Database
@@ -23,7 +24,6 @@ from tasks.data.snapshots.verify.temporary_member import MEMBER_DB_PATH
 from tasks.errors import SnapshotDamaged
 from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
 from tasks.machines.ssh.shell import ScriptOutput
-from tasks.operations.restore.last_writes import get_log_position, list_logged_writes
 from tests.lab.system import wait_until
 from tests.support.config.etcd_specs import make_cluster
 from tests.support.etcd.members import Member

@@ -17,6 +17,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from tasks.data.copies.last_writes import LogPosition, find_obstacle, list_logged_writes
 from tasks.data.kubernetes.encryption import sample_stored_values
 from tasks.data.snapshots.database.bolt_file import BoltEditor, BoltFile, encode_meta_page
 from tasks.data.snapshots.database.contents import (
@@ -36,7 +37,6 @@ from tasks.data.snapshots.salvage.verdict import SalvageEvidence, judge_result
 from tasks.data.snapshots.salvage.writing import write_snapshot
 from tasks.data.snapshots.segments.rebuild import truncate_to_revision, write_compacted_copy
 from tasks.errors import EtcdFlowsError
-from tasks.operations.restore.last_writes import LogPosition, find_obstacle, list_logged_writes
 from tests.support.snapshots.protobuf import encode_varint
 
 DATABASE_PATH, LOG_PATH = "member/snap/db", f"member/wal/{0:016x}-{0:016x}.wal"

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
+from tasks.data.copies.last_writes import LogPosition, TailObstacle, find_obstacle
 from tasks.data.snapshots.replay.log_tail import LogTail
 from tasks.data.snapshots.replay.member_log import LogEntry, MemberLog
-from tasks.operations.restore.last_writes import LogPosition, TailObstacle, find_obstacle
 
 POSITION = LogPosition(last_index=10, term=2)
 

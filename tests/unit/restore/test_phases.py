@@ -331,7 +331,7 @@ def test_a_noted_directory_is_left_to_store_only_after_the_commit(
     unstored = list_unstored_data_dirs(
         build_cluster_state(state.cluster, {**other_facts, host.name: facts}, {}, state.views)
     )
-    assert unstored == [(host.name, path)] * is_unstored
+    assert unstored == [f"{host.name}:{path}"] * is_unstored
 
 
 def test_writes_while_a_plan_waits_for_approval_do_not_change_it() -> None:

@@ -10,7 +10,7 @@ lost: then it has all writes since a backup. Of such logs, the longest is applie
 * the log has a gap.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
@@ -19,6 +19,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message
 from tasks.base.output.progress import emit
 from tasks.data.copies.data_copy import DataCopy
+from tasks.data.copies.restore_choice import RestoreSurvey
 from tasks.data.snapshots.database.bolt_file import BoltFile
 from tasks.data.snapshots.database.contents import append_checksum
 from tasks.data.snapshots.database.file import Database
@@ -26,11 +27,10 @@ from tasks.data.snapshots.replay.log_tail import LogTail, read_logged_writes
 from tasks.data.snapshots.replay.scratch_member import replay_log
 from tasks.data.snapshots.replay.selection import Replay
 from tasks.data.snapshots.verify.temporary_member import TemporaryMemberFailed
-from tasks.errors import SnapshotDamaged
+from tasks.errors import EtcdFlowsError, SnapshotDamaged
 from tasks.machines.install.actions import is_test_write
 from tasks.machines.releases.etcd_tools import ensure_local_etcd_binaries, release_for_snapshot
-from tasks.machines.timelines.previous_copies import LoggedWrites, LogObstacle
-from tasks.operations.restore.source import RestoreSource
+from tasks.machines.timelines.previous_copies import LoggedWrites, LogObstacle, UnreadCopy
 
 
 class LogPosition(NamedTuple):
@@ -45,6 +45,20 @@ class TailObstacle(NamedTuple):
 
     kind: LogObstacle
     name: str = ""
+
+
+class LastWrites(NamedTuple):
+    """What the ends of the members' logs add to the data to restore.
+
+    Args:
+        database: A copy of that data with these writes; None if there are none that may be applied.
+        logged: The writes of each log, applied or not.
+        unread_logs: The members that run without their logs.
+    """
+
+    database: Database | None
+    logged: tuple[LoggedWrites, ...]
+    unread_logs: tuple[UnreadCopy, ...] = ()
 
 
 def find_later_copy(data: DataCopy, copies: Iterable[DataCopy]) -> DataCopy | None:
@@ -111,29 +125,31 @@ def get_log_position(database: Database) -> LogPosition:
     return LogPosition(database.contents.consistent_index, database.contents.term)
 
 
-def apply_last_writes(
-    cluster: Cluster, source: RestoreSource, tails: Sequence[LogTail], obstacle: TailObstacle | None, scratch: Path
-) -> tuple[RestoreSource, list[LoggedWrites]]:
-    """Apply the end of a log to a copy of the source, by the rules in the module's docstring.
+def add_last_writes(
+    survey: RestoreSurvey, database: Database, data: DataCopy, copies: Iterable[DataCopy]
+) -> LastWrites:
+    """Read the ends of the logs, and apply one of them by the rules in the module's docstring.
 
     Args:
-        tails: The tails of all logs of the source's etcd cluster that could be read.
-        obstacle: What the other copies hold against all of them; None for nothing.
-
-    Returns:
-        The source with these writes; and the writes of each log, applied or not.
+        data: The database, as a copy.
+        copies: The copies that count against it, if they are later.
 
     Raises:
-        SnapshotError: This machine lacks disk space or memory.
+        EtcdFlowsError: A host or this machine has failed.
     """
-    position = get_log_position(source.original)
-    obstacles = {tail.where: obstacle or find_obstacle(tail, position, tails) for tail in tails}
+    tails, unread_logs = survey.read_log_tails(data.cluster_id, database.contents.consistent_index)
+    later_copy = find_later_copy(replace(data, revision=max(data.revision, database.contents.last_record)), copies)
+    obstacle = TailObstacle("later-data", later_copy.name) if later_copy else None
+    if database.name.revision_text:  # stored changes do not show which entries they are from
+        obstacle, tails = TailObstacle("later-data", database.name), [tail for tail in tails if tail.applied_index]
 
+    position, replayed = get_log_position(database), None
+    obstacles = {tail.where: obstacle or find_obstacle(tail, position, tails) for tail in tails}
     applicable_tails = [tail for tail in tails if obstacles[tail.where] is None]
-    longest = max(applicable_tails, key=lambda tail: (tail.log.last_index, tail.where == source.name), default=None)
+    longest = max(applicable_tails, key=lambda tail: (tail.log.last_index, tail.where == database.name), default=None)
     if longest and list_logged_writes(longest, position, None):
         try:
-            source = replace(source, replayed=_replay_tail(cluster, source.original, longest, scratch))
+            replayed = _replay_tail(survey.state.cluster, database, longest, survey.reader.scratch)
         except (TemporaryMemberFailed, SnapshotDamaged) as error:  # such an entry may be what has crashed the members
             emit("warning", Message(f"the end of the log in {longest.where} can't be applied: ", error.message))
             obstacles[longest.where] = TailObstacle("replay-failed")
@@ -141,7 +157,29 @@ def apply_last_writes(
     for tail in tails:
         if obstacles[tail.where] or tail is longest:
             logged += list_logged_writes(tail, position, obstacles[tail.where])
-    return source, logged
+    return LastWrites(replayed, tuple(logged), tuple(unread_logs))
+
+
+def add_last_writes_to_named_data(survey: RestoreSurvey, database: Database, data: DataCopy) -> LastWrites:
+    """Like :func:`add_last_writes`; only all other copies of its etcd cluster show whether these writes count."""
+    if database.listing:
+        survey.copies.read_dirs[database.name] = database
+    try:
+        for copy in survey.copies.take_inventory().containers:
+            if copy.kind == "directory" and copy.cluster_id == data.cluster_id and not copy.is_left_behind:
+                survey.read_data_dir(copy)
+        return add_last_writes(survey, database, data, survey.copies.take_inventory().containers)
+    except EtcdFlowsError as error:  # data that is named must not depend on other hosts
+        emit("warning", Message("the end of its write-ahead log is not applied: ", error.message))
+    if database.listing and database.tail:
+        logged = list_logged_writes(database.tail, get_log_position(database), TailObstacle("unread-copy"))
+        return LastWrites(None, tuple(logged))
+    return LastWrites(None, (), (UnreadCopy(database.name, "log-not-read"),))
+
+
+def has_logged_writes(database: Database) -> bool:
+    """Whether the log of a data directory has writes of clients that its database lacks."""
+    return bool(database.tail and list_logged_writes(database.tail, get_log_position(database), None))
 
 
 def _replay_tail(cluster: Cluster, database: Database, tail: LogTail, scratch: Path) -> Database:

@@ -1,4 +1,4 @@
-"""Fetching the data of a running member for a restore."""
+"""Copying the data of a running member to this machine."""
 
 import shutil
 import tempfile
@@ -8,23 +8,22 @@ from pathlib import Path
 from tasks.base.copy_id import CopyId
 from tasks.base.messages import Message
 from tasks.base.output.progress import emit
-from tasks.data.cluster.data_dir_reader import DataDirReader
 from tasks.data.cluster.state import ClusterState
+from tasks.data.snapshots.capture.data_dir_reader import DataDirReader
 from tasks.data.snapshots.capture.member import build_source_facts, manifest_members_from_config
 from tasks.data.snapshots.capture.tasks import save_snapshot
 from tasks.data.snapshots.database.file import Database
 from tasks.errors import EtcdFlowsError, SnapshotError
 from tasks.machines.etcd.members import MemberStatus
-from tasks.operations.restore.source import RestoreSource
 
 
-def fetch_from_member(state: ClusterState, member: MemberStatus, reader: DataDirReader) -> RestoreSource:
+def read_member_database(state: ClusterState, member: MemberStatus, reader: DataDirReader) -> Database:
     """Fetch and verify the data that a member serves, or has served.
 
     Raises:
         SnapshotError: The member could not be read completely, or its data is damaged.
     """
-    cluster, data_dir = state.cluster, state.facts[member.name].data_dir
+    data_dir = state.facts[member.name].data_dir
     database = _copy_idle_files(state, member, reader) or _request_snapshot(state, member, reader.scratch)
     taken_at, facts = database.read_at.timestamp(), database.facts
     if facts and not member.has_leader:  # it may have received nothing for days, so its data is dated like a directory
@@ -33,9 +32,7 @@ def fetch_from_member(state: ClusterState, member: MemberStatus, reader: DataDir
         keys = database.contents.keys
         facts = replace(facts, etcd_cluster_id="", origin_cluster_id=member.cluster_id, written=taken_at, keys=keys)
     name = CopyId.of_directory(member.name, data_dir.path)
-    database = replace(database, name=name, taken_at=taken_at, version=member.version, facts=facts)
-    timeline = state.member(member.name).etcd or state.member(member.name).runs
-    return RestoreSource(database, cluster.name, timeline=timeline)
+    return replace(database, name=name, taken_at=taken_at, version=member.version, facts=facts)
 
 
 def _request_snapshot(state: ClusterState, member: MemberStatus, scratch: Path) -> Database:

@@ -16,7 +16,6 @@ from tasks.base.config.cluster import Host
 from tasks.base.copy_id import CopyId
 from tasks.base.messages import NO_CLUSTER, Command, Message
 from tasks.base.output.progress import emit
-from tasks.data.cluster.data_dir_reader import DataDirReader
 from tasks.data.cluster.state import ClusterState
 from tasks.data.copies.common_revision import CommonRevision
 from tasks.data.copies.containment import Containment, Purpose, contains
@@ -24,6 +23,7 @@ from tasks.data.copies.data_copy import DataCopy
 from tasks.data.copies.hash_readers import HashReader, add_hashes_for, open_hash_reader
 from tasks.data.copies.host_copies import describe_members, describe_read_data_dir, explain_unreadable_dir
 from tasks.data.copies.inventory import Inventory
+from tasks.data.copies.last_writes import TailObstacle, get_log_position, list_logged_writes
 from tasks.data.copies.preserve import preserve_database
 from tasks.data.copies.restored_data import (
     SourceComparer,
@@ -32,6 +32,7 @@ from tasks.data.copies.restored_data import (
     to_compared_copy,
 )
 from tasks.data.copies.stored_copies import StoredCopies, list_stored_copies
+from tasks.data.snapshots.capture.data_dir_reader import DataDirReader
 from tasks.data.snapshots.capture.remote_database import read_remote_database_revision
 from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.repository import open_repository
@@ -40,7 +41,7 @@ from tasks.errors import EtcdFlowsError, InputError, SnapshotDamaged
 from tasks.machines.hosts.facts import DataDir
 from tasks.machines.parallel import in_thread, run_on_hosts
 from tasks.machines.ssh.shell import open_shell
-from tasks.machines.timelines.host_timelines import get_data_dir_timeline
+from tasks.machines.timelines.host_timelines import get_data_dir_timeline, get_timeline_at
 from tasks.machines.timelines.previous_copies import (
     ComparedCopy,
     DataComparison,
@@ -49,22 +50,9 @@ from tasks.machines.timelines.previous_copies import (
     UnreadCopy,
     UnreadReason,
 )
-from tasks.machines.timelines.record import Timeline, TimelineSource, timeline_start_time
-from tasks.operations.restore.last_writes import TailObstacle, get_log_position, list_logged_writes
+from tasks.machines.timelines.record import TimelineSource, timeline_start_time
 
 PREVIOUS_DATA_REASON = "before a restore"
-
-
-class PreviousDataDir(NamedTuple):
-    """A directory that a member has used until a restore."""
-
-    host: str
-    path: str
-
-    @property
-    def name(self) -> CopyId:
-        """``HOST:PATH``."""
-        return CopyId.of_directory(self.host, self.path)
 
 
 @dataclass(frozen=True)
@@ -106,15 +94,15 @@ class _ReadMember(NamedTuple):
     followers: tuple[ComparedCopy, ...]
 
 
-def describe_interrupted_replacement(state: ClusterState, directories: Sequence[PreviousDataDir]) -> Replacement:
+def describe_interrupted_replacement(state: ClusterState, directories: Sequence[CopyId]) -> Replacement:
     """Describe the restore of the current timeline, which has not stored these directories. Pure."""
     timeline = state.find_timeline(state.current_timeline_number)
     source = timeline.source if timeline else TimelineSource("empty")
     noted_hosts = {directory.host for directory in directories}
-    unread = [UnreadCopy(directory.name, "not-read") for directory in directories]
+    unread = [UnreadCopy(directory, "not-read") for directory in directories]
     other_names = [host.name for host in state.cluster.hosts if host.name not in noted_hosts]
     unread += [UnreadCopy(name, _explain_missing_note(state, name)) for name in other_names]
-    previous_timelines = filter(None, (_find_timeline(state, directory) for directory in directories))
+    previous_timelines = filter(None, (get_timeline_at(state.facts[name.host], name.path) for name in directories))
     previous_number = max((previous.number for previous in previous_timelines), default=0)
     tolerated_failures = state.cluster.tolerated_failures
     comparison = DataComparison(unread=tuple(unread), timeline=previous_number, tolerated_failures=tolerated_failures)
@@ -139,23 +127,21 @@ def _is_of_current_timeline(state: ClusterState, directory: DataDir) -> bool:
     return timeline is not None and timeline.number == state.current_timeline_number
 
 
-def group_equal_members(
-    directories: Iterable[PreviousDataDir], comparison: DataComparison
-) -> list[list[PreviousDataDir]]:
+def group_equal_members(directories: Iterable[CopyId], comparison: DataComparison) -> list[list[CopyId]]:
     """Group the directories of members that were equal before the restore; each other one is alone. Pure.
 
     Such members have applied the same log since, so the one that got furthest has the data of the others.
     """
-    groups = dict[str, list[PreviousDataDir]]()
+    groups = dict[str, list[CopyId]]()
     for directory in directories:
-        copy = comparison.find(directory.name)
+        copy = comparison.find(directory)
         is_in_step = copy is not None and copy.equal_group and not copy.snapshot  # or its files may not be its data
-        groups.setdefault(f"like {copy.equal_group}" if copy and is_in_step else directory.name, []).append(directory)
+        groups.setdefault(f"like {copy.equal_group}" if copy and is_in_step else directory, []).append(directory)
     return list(groups.values())
 
 
 def store_previous_data_dirs(
-    state: ClusterState, directories: Sequence[PreviousDataDir], replacement: Replacement, comparison: DataComparison
+    state: ClusterState, directories: Sequence[CopyId], replacement: Replacement, comparison: DataComparison
 ) -> ReadPreviousData:
     """Read the directories, and store each whose data is in no other one, and in no snapshot of this restore.
 
@@ -194,7 +180,7 @@ class _PreviousDataRun:
         with open_repository(self.state.cluster) as repository:
             return list_stored_copies(repository.catalogs)
 
-    def read_and_store(self, directories: Sequence[PreviousDataDir]) -> ReadPreviousData:
+    def read_and_store(self, directories: Sequence[CopyId]) -> ReadPreviousData:
         groups = group_equal_members(directories, self.earlier)
         members = [member for member in map(self._read_furthest, groups) if member]
         backups = self.earlier.backups
@@ -217,7 +203,7 @@ class _PreviousDataRun:
         )
         return ReadPreviousData(comparison, self.errors)
 
-    def _read_furthest(self, group: Sequence[PreviousDataDir]) -> _ReadMember | None:
+    def _read_furthest(self, group: Sequence[CopyId]) -> _ReadMember | None:
         """Copy the directory of the member that got furthest, or of the next one if that has a problem."""
         revisions = self._read_revisions(group) if len(group) > 1 else {}
         candidates = sorted(group, key=lambda directory: -revisions.get(directory, math.inf))
@@ -230,7 +216,7 @@ class _PreviousDataRun:
             followers = [
                 replace(follower, revision=min(copy.revision, max(follower.revision, revisions.get(other, 0))))
                 for other in candidates[position + 1 :]
-                if (follower := self.earlier.find(other.name))
+                if (follower := self.earlier.find(other))
             ]
             if best_member is None or copy.revision >= best_member.copy.revision:
                 best_member = _ReadMember(copy, read_dir, tuple(followers))
@@ -240,11 +226,11 @@ class _PreviousDataRun:
             self._note_unstored_members(group)
         return best_member
 
-    def _note_unstored_members(self, group: Sequence[PreviousDataDir]) -> None:
+    def _note_unstored_members(self, group: Sequence[CopyId]) -> None:
         """Damage is no failure of the restore, unless a member has still had its data until the restore stopped it."""
         damaged_names = {copy.name for copy in self.unread}
         for directory in group:
-            copy = self.earlier.find(directory.name)
+            copy = self.earlier.find(directory)
             if copy and copy.is_running and not copy.snapshot and copy.name in damaged_names:
                 remedy = Message("if that data is needed, see ", Command("salvage", "--help", cluster=NO_CLUSTER))
                 self.errors.append(SnapshotDamaged(f"{directory.path} can't be read", host=copy.host, remedy=remedy))
@@ -259,7 +245,7 @@ class _PreviousDataRun:
                 followers.append(copy)
         return followers
 
-    def _read_revisions(self, group: Sequence[PreviousDataDir]) -> dict[PreviousDataDir, int]:
+    def _read_revisions(self, group: Sequence[CopyId]) -> dict[CopyId, int]:
         """Read the revisions of the directories; those that can't be read are left out."""
         paths = {directory.host: directory.path for directory in group}
 
@@ -270,22 +256,22 @@ class _PreviousDataRun:
         revisions, _ = run_on_hosts(self.state.cluster.with_only_hosts(paths).hosts, in_thread(read_revision))
         return {directory: revisions[directory.host] for directory in group if directory.host in revisions}
 
-    def _copy(self, directory: PreviousDataDir) -> Database | None:
+    def _copy(self, directory: CopyId) -> Database | None:
         """Copy a directory to this machine.
 
         The result is None if it can't be read, or if its member was stored before it was stopped, and it has nothing
         later.
         """
-        host, earlier_copy = self.state.cluster.host(directory.host), self.earlier.find(directory.name)
+        earlier_copy = self.earlier.find(directory)
         stored_revision = earlier_copy.revision if earlier_copy and earlier_copy.snapshot else 0
         try:
-            read_dir = self.reader.copy_and_inspect(host, directory.path, _find_timeline(self.state, directory))
+            read_dir = self.reader.read(directory)
         except (InputError, SnapshotDamaged) as error:
             if not stored_revision:
                 warning = Message(f"its previous data can't be read, and stays in {directory.path}: ", error.message)
-                emit("warning", warning, host=host.name)
-                problem = explain_unreadable_dir(self.state.facts[host.name], directory.path)
-                self.unread.append(UnreadCopy(directory.name, problem))
+                emit("warning", warning, host=directory.host)
+                problem = explain_unreadable_dir(self.state.facts[directory.host], directory.path)
+                self.unread.append(UnreadCopy(directory, problem))
             return None
         except EtcdFlowsError as error:
             self.errors.append(error)
@@ -293,10 +279,10 @@ class _PreviousDataRun:
         if read_dir.contents.revision <= stored_revision:
             return None
         if read_dir.problem:
-            self.unread.append(UnreadCopy(directory.name, read_dir.problem))
+            self.unread.append(UnreadCopy(directory, read_dir.problem))
         return read_dir
 
-    def _describe(self, directory: PreviousDataDir, read_dir: Database) -> DataCopy:
+    def _describe(self, directory: CopyId, read_dir: Database) -> DataCopy:
         state = self.state
         members = describe_members(state, state.statuses, state.views, 0.0)
         number = read_dir.timeline.number if read_dir.timeline else state.member(directory.host).runs
@@ -385,11 +371,6 @@ def _take_earlier_inventory(stored: StoredCopies, number: int) -> Inventory:
     earlier_decisions = frozenset(decision for decision in stored.decisions if decision.time < start_time)
     earlier = replace(stored, copies=tuple(earlier_copies), decisions=earlier_decisions)
     return earlier.take_inventory(datetime.now(UTC))
-
-
-def _find_timeline(state: ClusterState, directory: PreviousDataDir) -> Timeline | None:
-    candidates = state.facts[directory.host].data_dir.all
-    return get_data_dir_timeline(next((other for other in candidates if other.path == directory.path), None))
 
 
 def _find_common_revision(

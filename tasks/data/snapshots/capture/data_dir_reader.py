@@ -14,6 +14,7 @@ from pathlib import Path
 
 from tasks.base.config.cluster import Cluster, Host
 from tasks.base.config.release import ReleaseSpec
+from tasks.base.copy_id import CopyId
 from tasks.base.messages import Message, Wording
 from tasks.base.output.progress import emit
 from tasks.base.output.units import format_size
@@ -45,8 +46,8 @@ from tasks.machines.parallel import ContextThreadPool
 from tasks.machines.releases.etcd_tools import LocalEtcdBinaries, ensure_local_etcd_binaries, release_for_snapshot
 from tasks.machines.releases.etcd_versions import minor_version_of, parse_version
 from tasks.machines.ssh.shell import Shell
+from tasks.machines.timelines.host_timelines import get_timeline_at
 from tasks.machines.timelines.previous_copies import DataDirProblem
-from tasks.machines.timelines.record import Timeline
 
 
 @dataclass(frozen=True)
@@ -63,9 +64,12 @@ class DataDirReader:
     scratch: Path
     earlier_copies: list[Database] = field(default_factory=list)
 
-    def copy_and_inspect(
-        self, host: Host, directory: str | Path, timeline: Timeline | None = None, *, is_local: bool = False
-    ) -> Database:
+    def read(self, name: CopyId) -> Database:
+        """Like :meth:`copy_and_inspect`, on a host that has responded; the result has the directory's timeline."""
+        timeline = get_timeline_at(self.facts[name.host], name.path.removesuffix("/member"))
+        return replace(self.copy_and_inspect(self.cluster.host(name.host), name.path), timeline=timeline)
+
+    def copy_and_inspect(self, host: Host, directory: str | Path, *, is_local: bool = False) -> Database:
         """Copy a data directory, or only a database, and find out how new its data is.
 
         Args:
@@ -77,10 +81,10 @@ class DataDirReader:
         """
         listing = _list_files(host, directory, is_local=is_local)
         if earlier_copy := next((copy for copy in self.earlier_copies if copy.listing == listing), None):
-            return replace(earlier_copy, timeline=timeline)
+            return earlier_copy
         read_at = datetime.now(UTC)
         listing, copy = self._copy_files(host, listing, data_dir_copy.copy_replayable_files)
-        return replace(self._read_copy(host, listing, copy), timeline=timeline, read_at=read_at)
+        return replace(self._read_copy(host, listing, copy), read_at=read_at)
 
     def copy_log_tail(self, host: Host, directory: str, index: int) -> LogTail:
         """Copy only the end of a member's log, from an index on. The member may run, and may lack its database.
