@@ -20,9 +20,9 @@ from tasks.data.cluster.member_status import require_healthy_members
 from tasks.data.cluster.state import ClusterState
 from tasks.health.preflight import add_waiver_notes
 from tasks.machines.plans.model import Outcome, Plan
-from tasks.machines.timelines.previous_copies import DataComparison
+from tasks.data.copies.loss import Loss
 from tasks.operations.monitoring.targets import update_prometheus_targets
-from tasks.operations.restore.loss import RestoredOrigin, compute_loss
+from tasks.data.copies.loss import RestoredOrigin
 
 
 class BootstrapReport(PlannedReport):
@@ -115,7 +115,7 @@ def report_bootstrap(
     )
 
 
-def _list_previous_data(comparison: DataComparison) -> list[str]:
+def _list_previous_data(comparison: Loss) -> list[str]:
     return list(dict.fromkeys(copy.snapshot for copy in comparison.compared if copy.host and copy.snapshot))
 
 

@@ -4,9 +4,12 @@ from typing import Literal
 
 from tasks.base.output.keys import KeyName
 from tasks.base.output.report import RenderOnly, ReportPart
-from tasks.machines.timelines.previous_copies import LoggedWrites, LogObstacle, UnreadReason
-from tasks.operations.restore.auth import AuthLoss
-from tasks.operations.restore.loss import Loss, PreviousHistory
+from tasks.data.copies.loss import LoggedWrites
+from tasks.data.copies.loss import LogObstacle
+from tasks.data.copies.loss import UnreadReason
+from tasks.data.copies.loss import AuthLoss
+from tasks.data.copies.loss import Loss
+from tasks.data.copies.loss import PreviousHistory
 from tasks.operations.restore.loss_text import LossLine, describe_loss, list_loss_statements
 from tasks.operations.restore.model import Restore
 from tasks.operations.restore.previous_data import compute_planned_loss
@@ -115,7 +118,7 @@ class LossModel(ReportPart):
             not_compared=[NotComparedModel.from_history(history) for history in loss.not_compared],
             unknown=[UnreadCopyModel(name=copy.name, reason=copy.reason) for copy in loss.unknown],
             later_writes=loss.has_later_writes,
-            logged=[LoggedWritesModel.from_writes(writes) for writes in loss.logged],
+            logged=[LoggedWritesModel.from_writes(writes) for writes in loss.distinct_logs],
             leased_keys=loss.dropped_key_count,
             auth=loss.origin.auth_loss,
             statements=list_loss_statements(loss),

@@ -24,7 +24,7 @@ from tasks.data.kubernetes.api_server import API_SERVER_LOG, find_api_servers, f
 from tasks.errors import EtcdFlowsError
 from tasks.machines.plans.model import Outcome, Plan, make_plan
 from tasks.machines.timelines.record import Timeline, timeline_start_time
-from tasks.operations.restore.loss import Loss
+from tasks.data.copies.loss import Loss
 from tasks.operations.restore.model import Milestone, Restore
 from tasks.operations.restore.previous_data import compute_final_loss
 from tasks.operations.restore.repetition import find_timeline_restored_from

@@ -6,6 +6,7 @@ damaged disk, the copy with the highest revision need not contain the others. Re
 What is there
     * :mod:`.data_copy`: one copy, and what is known about it.
     * :mod:`.stored_copies`, :mod:`.host_copies`: the copies in stores, and on hosts.
+    * :mod:`.member_database`, :mod:`.preserve`: copying a member's data to this machine, and storing such data.
 
 What contains what
     * :mod:`.containment`: **the one comparison, and the table of which result is enough for which decision.**
@@ -17,7 +18,9 @@ What contains what
 The decisions
     * :mod:`.retention`, :mod:`.retention_rules`, :mod:`.restore_sources`: **whether a snapshot may be deleted.**
     * :mod:`.restore_choice`, :mod:`.latest`: **which copy a restore takes**, without a source and for ``latest``.
-    * :mod:`.restored_data`, :mod:`.common_revision`: which writes of the other copies the restored one lacks.
+    * :mod:`.last_writes`: whether the end of a member's log is restored, too.
+    * :mod:`.restored_data`, :mod:`.common_revision`, :mod:`.loss`: **which writes a restore loses.**
+    * :mod:`.previous_dirs`: which of the directories that a restore has replaced are stored.
     * :mod:`.missing_data`: whether the serving cluster has all data that counts.
     * :mod:`.old_directories`: what happens to the data of a member that is rebuilt, and to a directory that is deleted.
 

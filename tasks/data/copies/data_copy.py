@@ -10,7 +10,7 @@ from tasks.base.copy_id import CopyId
 from tasks.base.output.units import plural
 from tasks.data.snapshots.format.marks import RecordedDifferenceKind
 from tasks.machines.etcd.members import HashKV
-from tasks.machines.timelines.record import TimelineSource
+from tasks.machines.timelines.record import EMPTY_REVISION, TimelineSource
 
 #: Where a copy is. Of copies with the same data, the first is the best one to restore. ``backup``: a scheduled or
 #: manual snapshot. ``snapshot``: any other. ``member``: a running etcd. ``prepared``: a directory that etcd never used.
@@ -71,6 +71,13 @@ class DataCopy:
             leases create no revision, so only this orders copies with the same one.
         has_corrupt_alarm: Whether it is a snapshot of a member that was rebuilt during a CORRUPT alarm.
         witness_lease: For a backup, the id of its witness (:mod:`.witnesses`); empty if it has none.
+
+    Once a restore has compared it with the data that it restores (:mod:`.restored_data`):
+        common_revision: That data has all its writes up to this one; 0 if that is unknown.
+        is_assumed: Whether this follows only from revisions and times, since hashes can't be compared.
+        history: The same for copies of which one contains the others.
+        equal_group: The same for members that followed one leader, and had equal hashes; otherwise empty.
+        snapshot: Name of a snapshot that was verified to have its data; empty if there is none.
     """
 
     name: CopyId
@@ -94,6 +101,12 @@ class DataCopy:
     raft_index: int = 0
     has_corrupt_alarm: bool = False
     witness_lease: str = ""
+
+    common_revision: int = 0
+    is_assumed: bool = False
+    history: str = ""
+    equal_group: str = ""
+    snapshot: str = ""
 
     def __hash__(self) -> int:
         """Names are unique in an inventory, which would otherwise spend much of its time hashing all fields."""
@@ -128,6 +141,16 @@ class DataCopy:
     def has_other_hash(self) -> bool:
         """Whether it was seen to differ in a way that a damaged member explains, and not only a reset."""
         return self.difference is not None and self.difference.kind not in ("revision", "lease")
+
+    @property
+    def has_lost_writes(self) -> bool:
+        """Whether the restored data lacks any of its writes, or may lack them."""
+        return self.revision > max(self.common_revision, EMPTY_REVISION)
+
+    @property
+    def has_uncompared_writes(self) -> bool:
+        """Whether the restored data is only assumed to have some of its writes."""
+        return self.is_assumed and self.common_revision > EMPTY_REVISION
 
     @property
     def hashes(self) -> frozenset[HashKV]:

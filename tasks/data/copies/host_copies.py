@@ -23,7 +23,7 @@ from tasks.machines.etcd.tasks import get_cluster_revision, get_member_hash, get
 from tasks.machines.hosts.facts import DataDir, HostFacts
 from tasks.machines.parallel import run_on_hosts
 from tasks.machines.timelines.host_timelines import get_data_dir_timeline
-from tasks.machines.timelines.previous_copies import DataDirProblem
+from tasks.data.snapshots.database.file import DataDirProblem
 from tasks.machines.timelines.record import timeline_start_time
 
 

@@ -30,7 +30,9 @@ from tasks.data.snapshots.verify.temporary_member import TemporaryMemberFailed
 from tasks.errors import EtcdFlowsError, SnapshotDamaged
 from tasks.machines.install.actions import is_test_write
 from tasks.machines.releases.etcd_tools import ensure_local_etcd_binaries, release_for_snapshot
-from tasks.machines.timelines.previous_copies import LoggedWrites, LogObstacle, UnreadCopy
+from tasks.data.copies.loss import LoggedWrites
+from tasks.data.copies.loss import LogObstacle
+from tasks.data.copies.loss import UnreadCopy
 
 
 class LogPosition(NamedTuple):

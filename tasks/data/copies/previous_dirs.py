@@ -29,7 +29,7 @@ from tasks.data.copies.restored_data import (
     SourceComparer,
     has_backup_data,
     open_source_comparer,
-    to_compared_copy,
+    add_common_revision
 )
 from tasks.data.copies.stored_copies import StoredCopies, list_stored_copies
 from tasks.data.snapshots.capture.data_dir_reader import DataDirReader
@@ -42,14 +42,12 @@ from tasks.machines.hosts.facts import DataDir
 from tasks.machines.parallel import in_thread, run_on_hosts
 from tasks.machines.ssh.shell import open_shell
 from tasks.machines.timelines.host_timelines import get_data_dir_timeline, get_timeline_at
-from tasks.machines.timelines.previous_copies import (
-    ComparedCopy,
-    DataComparison,
-    LoggedWrites,
-    ServedBackup,
-    UnreadCopy,
-    UnreadReason,
-)
+from tasks.data.copies.data_copy import DataCopy
+from tasks.data.copies.loss import Loss
+from tasks.data.copies.loss import LoggedWrites
+from tasks.data.copies.loss import ServedBackup
+from tasks.data.copies.loss import UnreadCopy
+from tasks.data.copies.loss import UnreadReason
 from tasks.machines.timelines.record import TimelineSource, timeline_start_time
 
 PREVIOUS_DATA_REASON = "before a restore"
@@ -61,24 +59,24 @@ class Replacement:
 
     Args:
         timeline_number: The number of the timeline that it has created.
-        comparison: The comparison of its data with the other copies, as far as they were compared before it.
-        was_interrupted: Whether another run has made that comparison, so that its result is unknown.
+        loss: As far as the other copies were compared before it.
+        was_interrupted: Whether another run has compared them, so that the result is unknown.
         database: Its data with the history; None if this machine does not have that.
         read_dirs: The directories that were copied to this machine before it.
     """
 
     timeline_number: int
     source: TimelineSource
-    comparison: DataComparison
+    loss: Loss
     was_interrupted: bool = False
     database: Database | None = None
     read_dirs: tuple[Database, ...] = ()
 
 
 class ReadPreviousData(NamedTuple):
-    """The comparison of the restored data with the previous data, and why some of that is not read or not stored."""
+    """What the restore has lost, and why some of the previous data is not read or not stored."""
 
-    comparison: DataComparison
+    loss: Loss
     errors: list[EtcdFlowsError]
 
 
@@ -91,7 +89,7 @@ class _ReadMember(NamedTuple):
 
     copy: DataCopy
     read_dir: Database
-    followers: tuple[ComparedCopy, ...]
+    followers: tuple[DataCopy, ...]
 
 
 def describe_interrupted_replacement(state: ClusterState, directories: Sequence[CopyId]) -> Replacement:
@@ -105,8 +103,8 @@ def describe_interrupted_replacement(state: ClusterState, directories: Sequence[
     previous_timelines = filter(None, (get_timeline_at(state.facts[name.host], name.path) for name in directories))
     previous_number = max((previous.number for previous in previous_timelines), default=0)
     tolerated_failures = state.cluster.tolerated_failures
-    comparison = DataComparison(unread=tuple(unread), timeline=previous_number, tolerated_failures=tolerated_failures)
-    return Replacement(state.current_timeline_number, source, comparison, was_interrupted=True)
+    loss = Loss(unread=tuple(unread), timeline=previous_number, tolerated_failures=tolerated_failures)
+    return Replacement(state.current_timeline_number, source, loss, was_interrupted=True)
 
 
 def _explain_missing_note(state: ClusterState, name: str) -> UnreadReason:
@@ -127,34 +125,31 @@ def _is_of_current_timeline(state: ClusterState, directory: DataDir) -> bool:
     return timeline is not None and timeline.number == state.current_timeline_number
 
 
-def group_equal_members(directories: Iterable[CopyId], comparison: DataComparison) -> list[list[CopyId]]:
+def group_equal_members(directories: Iterable[CopyId], loss: Loss) -> list[list[CopyId]]:
     """Group the directories of members that were equal before the restore; each other one is alone. Pure.
 
     Such members have applied the same log since, so the one that got furthest has the data of the others.
     """
     groups = dict[str, list[CopyId]]()
     for directory in directories:
-        copy = comparison.find(directory)
+        copy = loss.find(directory)
         is_in_step = copy is not None and copy.equal_group and not copy.snapshot  # or its files may not be its data
         groups.setdefault(f"like {copy.equal_group}" if copy and is_in_step else directory, []).append(directory)
     return list(groups.values())
 
 
 def store_previous_data_dirs(
-    state: ClusterState, directories: Sequence[CopyId], replacement: Replacement, comparison: DataComparison
+    state: ClusterState, directories: Sequence[CopyId], replacement: Replacement
 ) -> ReadPreviousData:
     """Read the directories, and store each whose data is in no other one, and in no snapshot of this restore.
 
     If a host, a store or this machine fails, the rest is still done. A damaged directory is only reported.
-
-    Args:
-        comparison: What was known before the members were stopped.
     """
     try:
         with local_scratch_directory() as scratch:
-            return _PreviousDataRun(state, replacement, comparison, scratch).read_and_store(directories)
+            return _PreviousDataRun(state, replacement, replacement.loss, scratch).read_and_store(directories)
     except EtcdFlowsError as error:
-        return ReadPreviousData(comparison, [error])
+        return ReadPreviousData(replacement.loss, [error])
 
 
 @dataclass
@@ -163,9 +158,9 @@ class _PreviousDataRun:
 
     state: ClusterState
     replacement: Replacement
-    earlier: DataComparison
+    earlier: Loss
     scratch: Path
-    compared: list[ComparedCopy] = field(default_factory=list)
+    compared: list[DataCopy] = field(default_factory=list)
     unread: list[UnreadCopy] = field(default_factory=list)
     logged: list[LoggedWrites] = field(default_factory=list)
     errors: list[EtcdFlowsError] = field(default_factory=list)
@@ -195,13 +190,13 @@ class _PreviousDataRun:
                 remaining = [member for member in remaining if member not in history]
         # One member that has served shows what the cluster has accepted until it was stopped.
         read_hosts = {member.copy.host for member in members if member.read_dir.has_whole_log}
-        comparison = replace(
+        loss = replace(
             self.earlier.updated_with(self.compared, self.unread),
             has_later_writes=self.earlier.has_later_writes and read_hosts.isdisjoint(self.state.serving_members),
             backups=backups,
             logged=(*self.earlier.logged, *self.logged),
         )
-        return ReadPreviousData(comparison, self.errors)
+        return ReadPreviousData(loss, self.errors)
 
     def _read_furthest(self, group: Sequence[CopyId]) -> _ReadMember | None:
         """Copy the directory of the member that got furthest, or of the next one if that has a problem."""
@@ -231,13 +226,13 @@ class _PreviousDataRun:
         damaged_names = {copy.name for copy in self.unread}
         for directory in group:
             copy = self.earlier.find(directory)
-            if copy and copy.is_running and not copy.snapshot and copy.name in damaged_names:
+            if copy and copy.kind == "member" and not copy.snapshot and copy.name in damaged_names:
                 remedy = Message("if that data is needed, see ", Command("salvage", "--help", cluster=NO_CLUSTER))
                 self.errors.append(SnapshotDamaged(f"{directory.path} can't be read", host=copy.host, remedy=remedy))
 
-    def _list_stored_followers(self, members: Sequence[_ReadMember]) -> list[ComparedCopy]:
+    def _list_stored_followers(self, members: Sequence[_ReadMember]) -> list[DataCopy]:
         """The members that were stored before the stop, and were equal to one of these, which has got further."""
-        read_names, followers = {member.copy.name for member in members}, list[ComparedCopy]()
+        read_names, followers = {member.copy.name for member in members}, list[DataCopy]()
         groups = {copy.equal_group for copy in self.earlier.compared if copy.name in read_names} - {""}
         for copy in self.earlier.compared:
             is_contained = copy.equal_group in groups and copy.revision <= members[0].copy.revision
@@ -318,14 +313,12 @@ class _PreviousDataRun:
                 updated_backups.append(replace(backup, holders=backup.holders | holders) if is_held else backup)
 
         snapshot_id = self._store(members[0])
-        newest_copy = replace(to_compared_copy(newest, common, f"read from {newest.name}"), snapshot=snapshot_id)
-        copies: list[DataCopy | ComparedCopy] = [member.copy for member in history]
+        copies = [member.copy for member in history]
         copies += [follower for member in history for follower in member.followers]
         copies += self._list_stored_followers(history)
         for copy in copies:
-            member_copy = replace(newest_copy, name=copy.name, host=copy.host, timeline=copy.timeline)
-            common_revision = min(common.revision, copy.revision)
-            self.compared.append(replace(member_copy, revision=copy.revision, common_revision=common_revision))
+            stored_copy = replace(copy, snapshot=snapshot_id)
+            self.compared.append(add_common_revision(stored_copy, common, f"read from {newest.name}"))
         if self.earlier.required_hosts:  # otherwise, each write that was acknowledged is in a database
             self._list_logged_writes(history)
         return history, tuple(updated_backups)
@@ -374,7 +367,7 @@ def _take_earlier_inventory(stored: StoredCopies, number: int) -> Inventory:
 
 
 def _find_common_revision(
-    copy: DataCopy, read_hash: HashReader, comparer: SourceComparer, inventory: Inventory, earlier: ComparedCopy | None
+    copy: DataCopy, read_hash: HashReader, comparer: SourceComparer, inventory: Inventory, earlier: DataCopy | None
 ) -> CommonRevision:
     """Compare a directory with the restored data, unless the comparison from before the restore is as good."""
     if earlier is None or earlier.revision < min(copy.revision, comparer.source.revision):

@@ -35,7 +35,7 @@ from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.replay.log_tail import LogTail
 from tasks.errors import EtcdFlowsError, InputError, Refused, SnapshotDamaged, SnapshotError
 from tasks.machines.timelines import rules
-from tasks.machines.timelines.previous_copies import UnreadCopy
+from tasks.data.copies.loss import UnreadCopy
 
 #: Number of copies from before earlier restores that are offered, too, if the operator has to choose.
 _MAX_GIVEN_UP_CHOICES = 3

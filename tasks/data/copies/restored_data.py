@@ -1,4 +1,4 @@
-"""Which writes of the other copies the data to restore lacks; the restore concludes from that what is lost."""
+"""Which writes of the other copies the data to restore lacks; :mod:`.loss` concludes from that what is lost."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -25,7 +25,10 @@ from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.repository import reopen_repository
 from tasks.errors import EtcdFlowsError
 from tasks.machines.timelines.host_timelines import known_timeline_numbers
-from tasks.machines.timelines.previous_copies import ComparedCopy, DataComparison, ServedBackup, UnreadCopy
+from tasks.data.copies.data_copy import DataCopy
+from tasks.data.copies.loss import Loss
+from tasks.data.copies.loss import ServedBackup
+from tasks.data.copies.loss import UnreadCopy
 from tasks.machines.timelines.record import Timeline, TimelineSource
 lazy from tasks.data.snapshots.verify.scrub import compare_snapshot_copy
 
@@ -56,7 +59,7 @@ class SourceComparer:
 
     def compare_heads(
         self, heads: Iterable[DataCopy], inventory: Inventory, stored: StoredCopies
-    ) -> Iterator[ComparedCopy]:
+    ) -> Iterator[DataCopy]:
         """Compare those of the heads and outvoted copies that no member has: snapshots, and prepared directories."""
         source_copy = inventory.find_state(self.source.copy_id)
         for head in heads:
@@ -70,7 +73,7 @@ class SourceComparer:
             is_presumed = not is_enough(common.containment, Purpose.SAY_NOTHING_LOST)
             if is_presumed and common.revision < revision and source_copy and may_have_branched_off(source_copy, head):
                 common = common._replace(revision=0)
-            copy = to_compared_copy(replace(head, host="", revision=revision), common, head.name)
+            copy = add_common_revision(replace(head, host="", revision=revision), common, head.name)
             # A snapshot is named as the place of writes only if they are lost; it is opened for that.
             yield replace(copy, snapshot=head.name) if head.is_stored and copy.has_lost_writes else copy
 
@@ -98,7 +101,7 @@ def compare_named_source(
     database: Database,
     catalogs: Sequence[Catalog],
     source_dir: Database | None,
-) -> DataComparison:
+) -> Loss:
     """Compare data that the operator has named with the running members and the stores.
 
     Directories of members that do not run are read only after the restore, which must not depend on them.
@@ -114,7 +117,7 @@ def compare_named_source(
     survey.warn_about_recording_errors()
     inventory, stored = survey.take_inventory(), survey.stored
     readers = members.create_hash_readers()
-    compared = list[ComparedCopy]()
+    compared = list[DataCopy]()
     with open_source_comparer(state, source, database, stored) as comparer:
         if source.copy_id in readers and source_dir is None:
             comparer = replace(comparer, read_hash=readers[source.copy_id])
@@ -126,14 +129,14 @@ def compare_named_source(
                 own_common = common if is_verified else common._replace(containment=Containment.PRESUMABLY_CONTAINS)
                 is_in_step = is_verified and {newest.host, copy.host} <= set(members.serving_names)
                 equal_group = newest.name if is_in_step else ""
-                compared.append(replace(to_compared_copy(copy, own_common, newest.name), equal_group=equal_group))
+                compared.append(replace(add_common_revision(copy, own_common, newest.name), equal_group=equal_group))
         other_heads = [head for head in inventory.heads if not _is_on_member(head, members)]
         compared += comparer.compare_heads([*other_heads, *inventory.outvoted], inventory, stored)
     directories = [copy for copy in inventory.undecided if copy.kind == "directory" and not copy.is_left_behind]
     unread = [UnreadCopy(copy.name, "not-read") for copy in directories if copy.name != source.copy_id]
     for copy in directories:
         if source_dir and copy.name == source.copy_id:
-            compared.append(to_compared_copy(copy, CommonRevision(copy.revision), copy.name))
+            compared.append(add_common_revision(copy, CommonRevision(copy.revision), copy.name))
             unread += [UnreadCopy(copy.name, source_dir.problem)] if source_dir.problem else []
     damaged = [copy for copy in compared if _is_damaged_snapshot(state.cluster, catalogs, source, copy)]
     unread += [UnreadCopy(copy.name, "damaged") for copy in damaged]
@@ -147,7 +150,7 @@ def compare_named_source(
         ]
         holders += [copy.host for copy in directories if copy.revision and contains(copy, backup, Purpose.PASS_OVER)]
         backups.append(ServedBackup(backup.name, backup.revision, frozenset(holders)))
-    return _build_comparison(state, compared, sorted(unread, key=lambda copy: copy.name), backups)
+    return _build_loss(state, compared, sorted(unread, key=lambda copy: copy.name), backups)
 
 
 def group_by_history(copies: Iterable[DataCopy], readers: Mapping[str, HashReader]) -> list[list[DataCopy]]:
@@ -178,7 +181,7 @@ def has_backup_data(copy: DataCopy, read_hash: HashReader, backup: DataCopy) -> 
 
 
 def _is_damaged_snapshot(
-    cluster: Cluster, catalogs: Sequence[Catalog], source: TimelineSource, copy: ComparedCopy
+    cluster: Cluster, catalogs: Sequence[Catalog], source: TimelineSource, copy: DataCopy
 ) -> bool:
     """Read a snapshot that the plan would name as the only place of lost writes; whether it is damaged in all stores.
 
@@ -202,22 +205,13 @@ def _is_on_member(head: DataCopy, members: RunningMembers) -> bool:
     return any(contains(copy, head, Purpose.SAY_NOTHING_LOST) for copy in member_copies)
 
 
-def to_compared_copy(copy: DataCopy, common: CommonRevision, history: str) -> ComparedCopy:
-    """Describe a previous copy; see ``ComparedCopy`` for the arguments."""
-    return ComparedCopy(
-        copy.name,
-        copy.host,
-        copy.timeline,
-        copy.revision,
-        common_revision=min(common.revision, copy.revision),
-        history=history,
-        is_assumed=not is_enough(common.containment, Purpose.SAY_NOTHING_LOST),
-        is_outvoted=copy.is_outvoted,
-        is_running=copy.kind == "member",
-    )
+def add_common_revision(copy: DataCopy, common: CommonRevision, history: str) -> DataCopy:
+    """Return a previous copy with the result of its comparison with the restored data. Pure."""
+    is_assumed = not is_enough(common.containment, Purpose.SAY_NOTHING_LOST)
+    return replace(copy, common_revision=min(common.revision, copy.revision), is_assumed=is_assumed, history=history)
 
 
-def compare_only_head(state: ClusterState, inventory: Inventory, unread_dirs: Iterable[UnreadCopy]) -> DataComparison:
+def compare_only_head(state: ClusterState, inventory: Inventory, unread_dirs: Iterable[UnreadCopy]) -> Loss:
     """Describe the restore of the only head, which was compared with all copies that it contains. Pure.
 
     Args:
@@ -233,26 +227,26 @@ def compare_only_head(state: ClusterState, inventory: Inventory, unread_dirs: It
     for copy in copies:
         result = compare_copies(head, copy)
         history = head.name if is_enough(result, Purpose.SAY_NOTHING_LOST) else copy.name
-        compared.append(to_compared_copy(copy, CommonRevision(copy.revision, result), history))
+        compared.append(add_common_revision(copy, CommonRevision(copy.revision, result), history))
     backups = []
     for backup in inventory.newest_backups:
         result = compare_copies(head, backup)
         if head.kind != "backup" and not is_enough(result, Purpose.SAY_NOTHING_LOST):
-            compared.append(to_compared_copy(backup, CommonRevision(backup.revision, result), backup.name))
+            compared.append(add_common_revision(backup, CommonRevision(backup.revision, result), backup.name))
         holders = frozenset(copy.host for copy in copies if contains(copy, backup, Purpose.PASS_OVER))
         backups.append(ServedBackup(backup.name, backup.revision, holders))
-    return _build_comparison(state, compared, unread, backups)
+    return _build_loss(state, compared, unread, backups)
 
 
-def _build_comparison(
+def _build_loss(
     state: ClusterState,
-    compared: Iterable[ComparedCopy],
+    compared: Iterable[DataCopy],
     unread: Iterable[UnreadCopy],
     backups: Iterable[ServedBackup],
-) -> DataComparison:
+) -> Loss:
     """Add to the compared copies which ones there should be. Pure."""
     names = tuple(host.name for host in state.cluster.hosts)
-    return DataComparison(
+    return Loss(
         compared=tuple(compared),
         unread=(*(UnreadCopy(name, "unreachable") for name in names if name not in state.facts), *unread),
         required_hosts=() if state.has_serving_majority else names,

@@ -22,7 +22,6 @@ from tasks.errors import EtcdFlowsError
 from tasks.machines.hosts.lock import ClusterLock, new_lock_owner
 from tasks.machines.releases.fetch import CachedRelease
 from tasks.machines.ssh.shell import Shell
-from tasks.machines.timelines.previous_copies import DataComparison
 
 #: What a phase does, for the decisions that depend on it. The name of its task is only shown.
 PhaseRole = Literal[
@@ -360,7 +359,7 @@ class Outcome:
         stored_data_dirs: What has become of single members' data directories, by the member's name.
         data_dir_snapshots: Ids of the snapshots of all data directories that were stored; a host may have several.
         source_snapshot: Id of the snapshot in which a restore has stored the member's data that it restores.
-        comparison: The comparison of a restore's data with the previous data directories; None until these were read.
+        loss: That of a restore (:class:`tasks.data.copies.loss.Loss`); None until the previous directories were read.
         storage_error: Why these directories are not all stored; empty if they are.
         failed_hooks: Why hooks failed that did not end the run, by name.
         failed_api_servers: Why API servers do not work after a restore, by the name of their host.
@@ -374,7 +373,7 @@ class Outcome:
     stored_data_dirs: dict[str, StoredDataDir] = field(default_factory=dict)
     data_dir_snapshots: list[str] = field(default_factory=list)
     source_snapshot: str = ""
-    comparison: DataComparison | None = None
+    loss: object | None = None
     storage_error: Wording = ""
     failed_hooks: dict[str, Wording] = field(default_factory=dict)
     failed_api_servers: dict[str, Wording] = field(default_factory=dict)

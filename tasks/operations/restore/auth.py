@@ -8,14 +8,13 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
+from tasks.data.copies.loss import AuthLoss
 from tasks.base.messages import Message, Options, Wording
 from tasks.base.overrides import Override
 from tasks.errors import Refused
 from tasks.machines.etcd.members import UNUSED_AUTH, AuthStatus
 lazy from tasks.operations.restore.source import RestoreSource
 
-#: ``turned-off``: authentication was enabled. ``reverted``: changes of users or roles are lost; ``unknown``: maybe.
-AuthLoss = Literal["turned-off", "reverted", "unknown"]
 AuthPlace = Literal["member", "directory", "snapshot", "damaged-snapshot", "changes"]
 
 _PLACES: dict[AuthPlace, str] = {

@@ -4,17 +4,23 @@ Each line has a label: ``undone`` for writes that another copy still has, ``lost
 those at the end of a member's log, and ``unknown`` for what could not be read or compared.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import get_args
 
 from tasks.base.output.keys import format_key
 from tasks.base.output.units import describe_revisions, format_time, plural
-from tasks.machines.timelines.previous_copies import ComparedCopy, LoggedChange, LoggedWrites, LogObstacle, UnreadReason
+from tasks.data.copies.data_copy import DataCopy
+from tasks.data.snapshots.replay.log_tail import LoggedChange
+from tasks.data.copies.loss import LoggedWrites
+from tasks.data.copies.loss import LogObstacle
+from tasks.data.copies.loss import UnreadReason
 from tasks.machines.timelines.record import MIN_REVISION_BUMP
-from tasks.operations.restore.auth import AuthLoss
+from tasks.data.copies.loss import AuthLoss
 from tasks.operations.restore.contents import describe_leased_keys
-from tasks.operations.restore.loss import Loss, PreviousHistory, UnknownCopy
+from tasks.data.copies.loss import Loss
+from tasks.data.copies.loss import PreviousHistory
+from tasks.data.copies.loss import UnreadCopy
 
 #: A label and its text.
 LossLine = tuple[str, str]
@@ -81,10 +87,11 @@ def describe_loss(loss: Loss, *, with_revisions: bool = False) -> list[LossLine]
     if loss.is_planned and loss.has_later_writes and not loss.has_open_files:
         lines.append(("lost", "whatever clients write from now on; the members' files were deleted or replaced"))
     lines += [("lost", text) for text in _describe_kept_writes(loss)]
-    lines += [("log", _describe_logged_writes(writes)) for writes in loss.logged]
+    lines += [("log", _describe_logged_writes(writes)) for writes in loss.distinct_logs]
+    unknown = loss.unknown
     if is_all_data_gone and loss.origin.time is not None:  # the line above has said all about the members
-        loss = replace(loss, unknown=tuple(copy for copy in loss.unknown if copy.reason != "no-data"))
-    return [*lines, *(("unknown", text) for text in _describe_doubts(loss))]
+        unknown = tuple(copy for copy in unknown if copy.reason != "no-data")
+    return [*lines, *(("unknown", text) for text in _describe_doubts(loss, unknown))]
 
 
 def list_loss_statements(loss: Loss) -> list[str]:
@@ -138,14 +145,14 @@ def _describe_owners(history: PreviousHistory) -> str:
     return "an earlier state" if history.newest.snapshot else history.newest.name
 
 
-def _describe_place(copy: ComparedCopy, loss: Loss) -> str:
+def _describe_place(copy: DataCopy, loss: Loss) -> str:
     if copy.snapshot:
         return f"kept in snapshot {copy.snapshot}"
     return "kept in a safety snapshot" if copy.name in (loss.to_store or ()) else f"kept only in {copy.name}"
 
 
 def _describe_kept_writes(loss: Loss) -> Iterator[str]:
-    has_left_out_writes = any(writes.may_be_lost for writes in loss.logged)
+    has_left_out_writes = any(writes.may_be_lost for writes in loss.distinct_logs)
     if not loss.kept_hosts or loss.undone or (loss.is_planned and loss.has_later_writes):
         return
     is_auth_unknown = loss.origin.auth_loss == "unknown"
@@ -174,7 +181,7 @@ def _describe_change(change: LoggedChange) -> str:
     return f"{_ACTIONS[change.action]} {format_key(change.key)}"
 
 
-def _describe_doubts(loss: Loss) -> Iterator[str]:
+def _describe_doubts(loss: Loss, unknown: Iterable[UnreadCopy]) -> Iterator[str]:
     undone_histories = {history.newest.history for history in loss.undone}
     for history in loss.not_compared:
         if history.newest.history not in undone_histories:
@@ -182,7 +189,7 @@ def _describe_doubts(loss: Loss) -> Iterator[str]:
     if loss.has_later_writes and not loss.is_planned:
         yield "whether clients wrote more until the members were stopped: that would be in no snapshot"
     names_by_explanation = dict[str, list[str]]()
-    for copy in sorted(loss.unknown, key=lambda copy: get_args(UnreadReason).index(copy.reason)):
+    for copy in sorted(unknown, key=lambda copy: get_args(UnreadReason).index(copy.reason)):
         names_by_explanation.setdefault(_explain_unknown_copy(copy, loss), []).append(copy.name)
     for explanation, names in names_by_explanation.items():
         yield f"whether {', '.join(names)} had further writes: {explanation}"
@@ -195,7 +202,7 @@ def _describe_uncompared_copies(history: PreviousHistory, loss: Loss) -> str:
     return f"{text}; {_describe_place(history.newest, loss)}"
 
 
-def _explain_unknown_copy(copy: UnknownCopy, loss: Loss) -> str:
+def _explain_unknown_copy(copy: UnreadCopy, loss: Loss) -> str:
     if copy.missing_backup:
         # This is not certain: members that crash may not know yet that the backup's last write was committed, and data
         # that was restored by hand may have no hash to compare.

@@ -24,7 +24,7 @@ from tasks.machines.pki.plan import PkiPlan, plan_certificates
 from tasks.machines.plans.model import Outcome
 from tasks.machines.timelines import rules
 from tasks.machines.timelines.host_timelines import get_state_file, known_timeline_numbers
-from tasks.machines.timelines.previous_copies import DataComparison
+from tasks.data.copies.loss import Loss
 from tasks.machines.timelines.record import StateFile, Timeline, timeline_data_dir
 from tasks.operations.restore.auth import PreviousAuth
 from tasks.operations.restore.source import RestoreSource
@@ -182,7 +182,7 @@ class Restore:
         excerpt: That of the data's file, with the members' edits (:mod:`tasks.data.snapshots.database.excerpt`).
         authority: The operator's CA, without its key; None if there is none on this machine.
         source_notes: Notes for the plan about the source and its contents.
-        source_comparison: The comparison of the source with the other copies, before the restore.
+        initial_loss: As far as the source was compared with the other copies before the restore.
         current_keys: How many keys the cluster has now; None if they could not be counted.
         planned_at: Unix time.
         previous_auth: The last known status of the cluster's authentication; None if unknown, and for a clone.
@@ -194,7 +194,7 @@ class Restore:
     excerpt: Path
     authority: CertificateAuthority | None = None
     source_notes: tuple[Wording, ...] = ()
-    source_comparison: DataComparison = field(default_factory=DataComparison)
+    initial_loss: Loss = field(default_factory=Loss)
     current_keys: int | None = None
     planned_at: float = 0.0
     previous_auth: PreviousAuth | None = None
@@ -338,6 +338,6 @@ class Restore:
         }
 
     @cached_property
-    def comparison(self) -> DataComparison:
-        """The comparison with the paths that the directories have after the restore."""
-        return self.source_comparison.renamed(self.moved_dirs)
+    def loss(self) -> Loss:
+        """That loss, with the paths that the directories have after the restore."""
+        return self.initial_loss.renamed(self.moved_dirs)

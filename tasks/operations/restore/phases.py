@@ -168,7 +168,7 @@ def verify_no_newer_data(restore: Restore) -> Phase:
     """If the newest data is to be restored, make sure that no member has accepted writes until it was stopped."""
     source, steps = restore.data.source, list[Step]()
     hosts = () if restore.request.choice.is_explicit else restore.start_order
-    unread_members = {copy.host for copy in restore.comparison.unread if copy.reason in ("damaged", "no-database")}
+    unread_members = {copy.host for copy in restore.loss.unread if copy.reason in ("damaged", "no-database")}
     for host in hosts:
         member, facts = restore.state.member(host.name), restore.state.facts[host.name]
         # One that its service manager keeps starting may come up at any time, for example once its host is repaired.
@@ -252,7 +252,7 @@ def store_previous_data(restore: Restore) -> Phase:
     replacement = Replacement(
         data.timeline_number,
         data.source.in_timeline,
-        restore.comparison,
+        restore.loss,
         database=None if data.compacted else data.file,
         read_dirs=data.source.others.read_dirs,
     )

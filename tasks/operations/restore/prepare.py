@@ -35,7 +35,9 @@ from tasks.machines.releases.etcd_tools import release_for_snapshot
 from tasks.machines.releases.etcd_versions import version_features
 from tasks.machines.timelines import rules
 from tasks.machines.timelines.host_timelines import known_timeline_numbers
-from tasks.machines.timelines.previous_copies import DataComparison, UnreadCopy, UnreadReason
+from tasks.data.copies.loss import Loss
+from tasks.data.copies.loss import UnreadCopy
+from tasks.data.copies.loss import UnreadReason
 from tasks.machines.timelines.record import Timeline, new_timeline, new_timeline_number
 from tasks.operations.restore.auth import check_auth_stays_enabled
 from tasks.operations.restore.checks import check_source_allowed
@@ -108,7 +110,7 @@ def prepare_restore(state: ClusterState, source: RestoreSource, request: Restore
     if cluster.clients is None:  # otherwise, the restore enables authentication in any data
         check_auth_stays_enabled(previous_auth, source, request.accept, request.choice.option)
 
-    comparison = DataComparison() if request.clone else _compare_source(state, source, request)
+    loss = Loss() if request.clone else _compare_source(state, source, request)
     members = _select_members(state, request)
     names = [host.name for host in members.hosts if host.name not in state.lost_hosts]  # its user may have been deleted
     users = plan_restored_users(state, source, previous_auth)
@@ -151,7 +153,7 @@ def prepare_restore(state: ClusterState, source: RestoreSource, request: Restore
         excerpt,
         authority=load_ca_without_key(cluster),
         source_notes=(*source.notes, *contents_notes, *users.notes, *restored_quota_notes(cluster, data)),
-        source_comparison=comparison,
+        initial_loss=loss,
         current_keys=_count_current_keys(state),
         planned_at=time.time(),
         previous_auth=previous_auth,
@@ -206,27 +208,27 @@ def _select_members(state: ClusterState, request: RestoreRequest) -> Cluster:
     return state.cluster
 
 
-def _compare_source(state: ClusterState, source: RestoreSource, request: RestoreRequest) -> DataComparison:
+def _compare_source(state: ClusterState, source: RestoreSource, request: RestoreRequest) -> Loss:
     """Compare the data with the other copies, unless that was done to choose it."""
     others, source_dir = source.others, source.original if source.original.listing else None
-    comparison = others.comparison or compare_named_source(
+    loss = others.loss or compare_named_source(
         state, source.in_timeline, source.database, others.catalogs, source_dir
     )
     if request.creates_cluster:  # what its hosts lack says nothing about members on other machines
         names = [member.name for member in others.members if member.name] or ["the previous members"]
         are_reinstalled = others.members and not members_outside_cluster_file(state.cluster, others.members)
         reason: UnreadReason = "no-data" if are_reinstalled and not request.clone else "not-read"
-        comparison = replace(comparison, required_hosts=(), unread=tuple(UnreadCopy(name, reason) for name in names))
+        loss = replace(loss, required_hosts=(), unread=tuple(UnreadCopy(name, reason) for name in names))
     unread_stores = [UnreadCopy(name, "store") for name in others.unread_stores]
     unread_stores += dict.fromkeys(UnreadCopy(error.store, "unusable") for error in others.unusable_data)
     if source.last_writes:
         unread_logs = list(source.last_writes.unread_logs)
-        comparison = replace(comparison, logged=source.last_writes.logged)
+        loss = replace(loss, logged=source.last_writes.logged)
     else:  # only a leader tells a member that its last entries are committed
-        copies = [copy for copy in comparison.compared if copy.host and copy.host not in state.views]
+        copies = [copy for copy in loss.compared if copy.host and copy.host not in state.views]
         unread_logs = [UnreadCopy(copy.name, "log-not-read") for copy in copies if copy.name != source.name]
     return replace(
-        comparison.updated_with((), [*unread_logs, *unread_stores]),
+        loss.updated_with((), [*unread_logs, *unread_stores]),
         # A restore of the newest data is rolled back if there are later writes.
         has_later_writes=bool(state.views) and request.choice.is_explicit,
     )

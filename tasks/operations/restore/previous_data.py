@@ -49,11 +49,14 @@ from tasks.machines.plans.model import Outcome, Phase, RunContext, Stage, Step, 
 from tasks.machines.plans.phases import ClusterPhase, build_steps_task
 from tasks.machines.ssh.shell import FileWrite, open_shell
 from tasks.machines.timelines.host_timelines import get_data_dir_timeline
-from tasks.machines.timelines.previous_copies import ComparedCopy, DataComparison, UnreadCopy
+from tasks.data.copies.data_copy import DataCopy
+from tasks.data.copies.loss import Loss
+from tasks.data.copies.loss import UnreadCopy
 from tasks.operations.restore.auth import find_auth_loss
 from tasks.operations.restore.contents import list_revoked_leases
 from tasks.operations.restore.hooks import pending_hook_names
-from tasks.operations.restore.loss import Loss, RestoredOrigin, compute_loss
+from tasks.data.copies.loss import Loss
+from tasks.data.copies.loss import RestoredOrigin
 from tasks.operations.restore.model import Restore
 
 _PREVIOUS_DATA_TASK = "store-previous-data"
@@ -95,7 +98,7 @@ def add_unfinished_restore(evidence: Evidence) -> Evidence:
 def _must_be_stored(restore: Restore, name: str) -> bool:
     """If the data is named, all previous data is stored, since the members may accept writes until they are stopped."""
     request = restore.request
-    may_differ = request.choice.is_explicit or name in restore.comparison.open_names
+    may_differ = request.choice.is_explicit or name in restore.loss.open_names
     return may_differ and Override.NO_SAFETY_SNAPSHOT not in request.accept
 
 
@@ -128,12 +131,12 @@ def list_data_dirs_to_note(restore: Restore) -> list[CopyId]:
     return sorted({*list_data_dirs_to_store(restore), *filter(None, [source_dir])})
 
 
-def list_running_members_to_store(restore: Restore) -> list[ComparedCopy]:
+def list_running_members_to_store(restore: Restore) -> list[DataCopy]:
     """Return the data of the running members that has to be stored, before or after the restore. Pure."""
-    return [copy for copy in restore.comparison.compared if copy.is_running and _must_be_stored(restore, copy.name)]
+    return [copy for copy in restore.loss.compared if copy.kind == "member" and _must_be_stored(restore, copy.name)]
 
 
-def list_members_without_files(restore: Restore) -> list[ComparedCopy]:
+def list_members_without_files(restore: Restore) -> list[DataCopy]:
     """Return those of :func:`list_running_members_to_store` whose open files were deleted or replaced. Pure."""
     facts = restore.state.facts
     return [copy for copy in list_running_members_to_store(restore) if not facts[copy.host].data_dir.is_open]
@@ -146,14 +149,15 @@ def compute_planned_loss(restore: Restore) -> Loss:
     names |= {name for name, new_name in restore.moved_dirs.items() if new_name in names}
     origin, state = _describe_origin(restore, restore.data.source.name, ""), restore.state
     has_open_files = any(state.facts[name].data_dir.is_open for name in state.views)
-    return compute_loss(origin, restore.source_comparison, names, has_open_files=has_open_files)
+    return replace(restore.initial_loss, origin=origin, to_store=frozenset(names), has_open_files=has_open_files)
 
 
 def compute_final_loss(restore: Restore, outcome: Outcome) -> Loss:
     """Return what a restore has lost, according to what it has read and stored. Pure."""
     name = restore.data.source.name
     origin = _describe_origin(restore, restore.moved_dirs.get(name, name), outcome.source_snapshot)
-    return compute_loss(origin, outcome.comparison or add_member_snapshots(restore.comparison, outcome))
+    loss = outcome.loss if isinstance(outcome.loss, Loss) else add_member_snapshots(restore.loss, outcome)
+    return replace(loss, origin=origin)
 
 
 def _describe_origin(restore: Restore, name: str, snapshot_id: str) -> RestoredOrigin:
@@ -170,14 +174,14 @@ def _describe_origin(restore: Restore, name: str, snapshot_id: str) -> RestoredO
     )
 
 
-def add_member_snapshots(comparison: DataComparison, outcome: Outcome) -> DataComparison:
-    """Return a comparison with the snapshots of the members that were stored before they were stopped. Pure."""
+def add_member_snapshots(loss: Loss, outcome: Outcome) -> Loss:
+    """Return a loss with the snapshots of the members that were stored before they were stopped. Pure."""
     stored_copies = [
         replace(copy, snapshot=stored.snapshot, revision=max(copy.revision, stored.revision))
-        for copy in comparison.compared
-        if copy.is_running and (stored := outcome.stored_data_dirs.get(copy.host))
+        for copy in loss.compared
+        if copy.kind == "member" and (stored := outcome.stored_data_dirs.get(copy.host))
     ]
-    return comparison.updated_with(stored_copies)
+    return loss.updated_with(stored_copies)
 
 
 def check_previous_data_can_be_stored(restore: Restore, context: RunContext) -> None:
@@ -192,7 +196,7 @@ def check_previous_data_can_be_stored(restore: Restore, context: RunContext) -> 
         check_any_store_accepts_objects(cluster)
         sizes = [
             _measure_data_dir(cluster.host(first.host), current_paths.get(first, first.path))
-            for first, *_ in group_equal_members(directories, restore.comparison)
+            for first, *_ in group_equal_members(directories, restore.loss)
         ]
         # All copies, and one more for the temporary member.
         with local_scratch_directory(needed=sum(sizes) + max(sizes, default=0) + MEMBER_DISK_OVERHEAD_BYTES):
@@ -274,7 +278,7 @@ def plan_previous_data_storage(
 ) -> ClusterPhase:
     """Plan to store each directory that no other copy contains, and to clear the notes.
 
-    The outcome gets the comparison of the restored data with these directories, even if the phase fails.
+    The outcome gets the loss according to these directories, even if the phase fails.
 
     Args:
         accept: With ``no-safety-snapshot``, they may stay only on the hosts if they can't be stored.
@@ -307,8 +311,8 @@ def _store_and_clear_notes(
     outcome = context.outcome
     reachable = [directory for directory in directories if directory.host not in outcome.lost_hosts]
     unreachable = [UnreadCopy(directory, "unreachable") for directory in directories if directory not in reachable]
-    earlier_comparison = add_member_snapshots(replacement.comparison, outcome).updated_with((), unreachable)
-    outcome.comparison, errors = store_previous_data_dirs(state, reachable, replacement, earlier_comparison)
+    loss = add_member_snapshots(replacement.loss, outcome).updated_with((), unreachable)
+    outcome.loss, errors = store_previous_data_dirs(state, reachable, replace(replacement, loss=loss))
     try:
         raise_if_errors(errors)
     except EtcdFlowsError as error:

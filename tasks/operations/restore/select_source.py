@@ -201,13 +201,13 @@ def _complete_newest_data(source: RestoreSource, survey: RestoreSurvey, inventor
     if compared and not head.is_stored:
         revisions = "; ".join(sorted(f"{copy.host} revision {copy.revision}" for copy in compared))
         notes = (f"the newest data of {plural(len(compared), 'member')} is restored ({revisions})", *notes)
-    comparison = compare_only_head(survey.state, inventory, survey.list_unread_dirs())
+    loss = compare_only_head(survey.state, inventory, survey.list_unread_dirs())
     return replace(
         source,
         timeline=max(source.timeline, head.timeline or UNMANAGED_TIMELINE),
         notes=notes,
         last_writes=add_last_writes(survey, source.original, head, inventory.undecided),
-        others=replace(source.others, comparison=comparison, read_dirs=survey.databases),
+        others=replace(source.others, loss=loss, read_dirs=survey.databases),
     )
 
 

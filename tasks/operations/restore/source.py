@@ -12,7 +12,8 @@ from tasks.data.snapshots.catalog import Catalog, UnusableNewerData
 from tasks.data.snapshots.database.contents import DatabaseContents
 from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.format.manifest import ManifestMember
-from tasks.machines.timelines.previous_copies import DataComparison, LoggedWrites
+from tasks.data.copies.loss import Loss
+from tasks.data.copies.loss import LoggedWrites
 from tasks.machines.timelines.record import TimelineSource
 
 
@@ -26,7 +27,7 @@ class OtherCopies:
         members: The members of the cluster when the newest backup was taken.
         unusable_data: What the stores have beyond that backup, and can't be used here.
         read_dirs: The data directories that were copied to this machine.
-        comparison: The comparison with the source, if that was needed to choose it; otherwise None.
+        loss: What the source lacks of them, if they were compared to choose it; otherwise None.
         owner: The cluster whose stores these are; None if none was read.
     """
 
@@ -35,7 +36,7 @@ class OtherCopies:
     members: tuple[ManifestMember, ...] = ()
     unusable_data: tuple[UnusableNewerData, ...] = ()
     read_dirs: tuple[Database, ...] = field(default=(), repr=False)
-    comparison: DataComparison | None = None
+    loss: Loss | None = None
     owner: Cluster | None = field(default=None, repr=False)
 
     @property

@@ -3,14 +3,17 @@
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Any
 
+from tasks.base.copy_id import CopyId
 from tasks.base.config.cluster import Cluster, Host, RestoreHook, RestoreHooks
 from tasks.base.config.snapshots import StoreSettings
 from tasks.data.cluster.state import ClusterState
 from tasks.machines.hosts.facts import DataDirProcess, FileFact, HostFacts
 from tasks.machines.hosts.kinds.own_setup import MANAGED_FILE_HEADER
 from tasks.machines.timelines import rules
-from tasks.machines.timelines.previous_copies import ComparedCopy, DataComparison
+from tasks.data.copies.data_copy import DataCopy
+from tasks.data.copies.loss import Loss
 from tasks.machines.timelines.record import TimelineSource, new_timeline
 from tasks.operations.restore.model import Restore, RestoredData, RestoreRequest, SnapshotChoice
 from tests.support.config import etcd_specs
@@ -44,6 +47,12 @@ def make_state(*conditions: Condition, hooks: bool = False) -> ClusterState:
     return make_cluster_state(*conditions, lost_hosts=lost_hosts, cluster=cluster)
 
 
+def make_compared_copy(name: str, revision: int, common_revision: int, **changes: Any) -> DataCopy:
+    """Return the data of a running member at ``HOST:PATH``, after a restore has compared it with its source."""
+    copy = DataCopy(CopyId(name), "member", "c1", 1, revision, 0.0, host=CopyId(name).host, history="history")
+    return replace(copy, common_revision=common_revision, **changes)
+
+
 def make_restore(state: ClusterState, *, named: bool = True, creates_cluster: bool = False) -> Restore:
     """Return the restore of a small snapshot, at revision 100 of the hosts' newest timeline.
 
@@ -62,13 +71,13 @@ def make_restore(state: ClusterState, *, named: bool = True, creates_cluster: bo
     request = RestoreRequest(choice, lost_hosts=state.lost_hosts, creates_cluster=creates_cluster)
     data = replace(data, creates_cluster=creates_cluster)
     copies = [
-        ComparedCopy(f"{name}:{state.facts[name].data_dir.path}", name, source_timeline, 100, 100, "", is_running=True)
+        make_compared_copy(f"{name}:{state.facts[name].data_dir.path}", 100, 100, timeline=source_timeline)
         for name in state.views
         if state.facts[name].state
     ]
     facts = {name: _with_open_files(state.cluster.host(name), host_facts) for name, host_facts in state.facts.items()}
     state = replace(state, facts=facts)
-    return Restore(state, request, data, Path("excerpt.db"), source_comparison=DataComparison(tuple(copies)))
+    return Restore(state, request, data, Path("excerpt.db"), initial_loss=Loss(tuple(copies)))
 
 
 def _with_open_files(host: Host, facts: HostFacts) -> HostFacts:
@@ -87,8 +96,8 @@ def make_rollback(state: ClusterState) -> Restore:
     taken_at = datetime(2026, 12, 24, 14, 30, tzinfo=UTC).timestamp()
     data = replace(restore.data, source=change_source(restore.data.source, taken_at=taken_at), keys=65)
     copies = [
-        ComparedCopy(f"{name}:{facts.data_dir.path}", name, 1, 250, 100, "history", is_running=True)
+        make_compared_copy(f"{name}:{facts.data_dir.path}", 250, 100)
         for name, facts in state.facts.items()
     ]
-    comparison = DataComparison(tuple(copies), timeline=1, has_later_writes=True)
-    return replace(restore, data=data, source_comparison=comparison, current_keys=210, planned_at=taken_at + 200)
+    loss = Loss(tuple(copies), timeline=1, has_later_writes=True)
+    return replace(restore, data=data, initial_loss=loss, current_keys=210, planned_at=taken_at + 200)

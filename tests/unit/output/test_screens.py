@@ -37,12 +37,12 @@ from tasks.health.registry import load_checks, run_checks, select_checks
 from tasks.health.verdict import Verdict
 from tasks.machines.plans.model import Plan
 from tasks.machines.plans.render import announce_plan
-from tasks.machines.timelines.previous_copies import DataComparison
+from tasks.data.copies.loss import Loss
 from tasks.operations.backup.phases import Backup
 from tasks.operations.backup.run import PublishedBackup
 from tasks.operations.monitoring.access import describe_monitoring_access
 from tasks.operations.monitoring.verification import ScrapeTarget
-from tasks.operations.restore.loss import RestoredOrigin, compute_loss
+from tasks.data.copies.loss import RestoredOrigin
 from tasks.operations.restore.summary import describe_restored_data
 from tests.support.cli.terminal import draw_screen, run_on_terminal
 from tests.support.members.member_facts import CLUSTER, Condition, make_cluster_state
@@ -123,7 +123,7 @@ def make_backup_run() -> FinishedRun:
 def make_restore_run() -> FinishedRun:
     restore = make_rollback(make_state("runs", "runs", "runs", hooks=True))
     plan, timeline = plan_restore(restore), restore.data.timeline
-    stored_copies = [replace(copy, snapshot="20261225T000000Z-0a0a0a0a") for copy in restore.source_comparison.compared]
+    stored_copies = [replace(copy, snapshot="20261225T000000Z-0a0a0a0a") for copy in restore.initial_loss.compared]
     report = RestoreReport(
         cluster_argument="prod-a",
         plan=PlanModel.from_plan(plan),
@@ -133,7 +133,7 @@ def make_restore_run() -> FinishedRun:
         phases=[PhaseTiming(phase=phase.name, seconds=1.0) for phase in plan.phases],
         seconds_until_writable=3.0,
         seconds_until_verified=5.0,
-        loss=LossModel.from_loss(compute_loss(RestoredOrigin(), DataComparison(tuple(stored_copies)))),
+        loss=LossModel.from_loss(Loss(tuple(stored_copies))),
         data_description=describe_restored_data(restore),
         has_new_ca=restore.replaces_ca,
         undo=Command("disaster-restore", "--snapshot", "20261225T000000Z-0a0a0a0a", "--plan", cluster=CLUSTER),

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.restore.restores import make_compared_copy
 from tasks.base.config.snapshots import StoreSettings
 from tasks.data.snapshots.capture.remote_database import open_remote_database
 from tasks.data.snapshots.database.bolt_file import BoltEditor, create_empty_bolt_file
@@ -13,15 +14,14 @@ from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import Refused, SnapshotDamaged
 from tasks.machines.etcd.members import REFUSING_AUTH, UNUSED_AUTH, AuthStatus
 from tasks.machines.ssh.shell import open_shell
-from tasks.machines.timelines.previous_copies import ComparedCopy, DataComparison
-from tasks.operations.restore.auth import (
-    AuthLoss,
-    PreviousAuth,
-    check_auth_stays_enabled,
-    find_auth_loss,
-    select_newest_auth,
-)
-from tasks.operations.restore.loss import RestoredOrigin, compute_loss
+from tasks.data.copies.data_copy import DataCopy
+from tasks.data.copies.loss import Loss
+from tasks.data.copies.loss import AuthLoss
+from tasks.operations.restore.auth import PreviousAuth
+from tasks.operations.restore.auth import check_auth_stays_enabled
+from tasks.operations.restore.auth import find_auth_loss
+from tasks.operations.restore.auth import select_newest_auth
+from tasks.data.copies.loss import RestoredOrigin
 from tasks.operations.restore.loss_text import list_loss_statements
 from tasks.operations.restore.previous_auth import _read_stores
 from tasks.operations.restore.source import OtherCopies, RestoreSource
@@ -59,8 +59,8 @@ def test_only_turning_authentication_off_is_refused_and_no_loss_is_called_nothin
 ) -> None:
     auth, source = PreviousAuth(previous, "snapshot", "s1", timeline), source_with(restored)
     assert find_auth_loss(auth, source) == loss
-    comparison = DataComparison((ComparedCopy("a:/data", "a", 1, 20, 20, "history"),), timeline=1)
-    statements = list_loss_statements(compute_loss(RestoredOrigin(auth_loss=loss), comparison))
+    copies = (make_compared_copy("a:/data", 20, 20),)
+    statements = list_loss_statements(Loss(copies, timeline=1, origin=RestoredOrigin(auth_loss=loss)))
     assert ("lost: nothing" in statements) == (loss is None)
     check_auth_stays_enabled(auth, source, ["auth-off"] if loss == "turned-off" else [], "--snapshot")
     if loss == "turned-off":

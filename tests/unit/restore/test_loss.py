@@ -5,19 +5,18 @@ from typing import Any
 
 import pytest
 
+from tests.support.restore.restores import make_compared_copy
 from flows.reports.loss import LossModel
 from tasks.base.output.blocks import LabelledLines
 from tasks.base.output.plain import format_plain
 from tasks.data.snapshots.database.contents import DatabaseLease
-from tasks.machines.timelines.previous_copies import (
-    ComparedCopy,
-    DataComparison,
-    LoggedChange,
-    LoggedWrites,
-    ServedBackup,
-    UnreadCopy,
-)
-from tasks.operations.restore.loss import RestoredOrigin, compute_loss
+from tasks.data.copies.data_copy import DataCopy
+from tasks.data.copies.loss import Loss
+from tasks.data.snapshots.replay.log_tail import LoggedChange
+from tasks.data.copies.loss import LoggedWrites
+from tasks.data.copies.loss import ServedBackup
+from tasks.data.copies.loss import UnreadCopy
+from tasks.data.copies.loss import RestoredOrigin
 from tasks.operations.restore.loss_text import describe_loss, list_loss_statements
 from tests.support.robustness.printed_text import check_text
 
@@ -33,13 +32,13 @@ LAST_WRITES = LoggedWrites(
 )
 
 
-def member(host: str, revision: int = 20, **changes: Any) -> ComparedCopy:
+def member(host: str, revision: int = 20, **changes: Any) -> DataCopy:
     """Data that has the restored revision 20."""
-    return replace(ComparedCopy(f"{host}:/data", host, 1, revision, min(revision, 20), "history"), **changes)
+    return replace(make_compared_copy(f"{host}:/data", revision, min(revision, 20)), **changes)
 
 
-def compare(*copies: ComparedCopy, **changes: Any) -> DataComparison:
-    return DataComparison(copies, timeline=1, tolerated_failures=1, **changes)
+def compare(*copies: DataCopy, **changes: Any) -> Loss:
+    return replace(Loss(copies, timeline=1, tolerated_failures=1, origin=ORIGIN), **changes)
 
 
 REPORTS = {
@@ -54,7 +53,7 @@ REPORTS = {
         [KEPT.format("a, b"), NOT_COMPARED.format("c") + "; kept in snapshot s1"],
     ),
     "a backup that was not opened is not said to keep anything": (
-        compare(member("a"), ComparedCopy("b1", "", 1, 15, 15, "b1", is_assumed=True)),
+        compare(member("a"), make_compared_copy("b1", 15, 15, kind="backup", host="", history="b1", is_assumed=True)),
         [KEPT.format("a"), NOT_COMPARED.format("b1")],
     ),
     "an empty member needs no hash": (compare(member("a"), member("b", 1, is_assumed=True)), ["lost: nothing"]),
@@ -142,37 +141,37 @@ REPORTS = {
 }
 
 
-@pytest.mark.parametrize(("comparison", "statements"), REPORTS.values(), ids=REPORTS)
-def test_a_report_says_what_is_undone_lost_or_unknown(comparison: DataComparison, statements: list[str]) -> None:
-    assert list_loss_statements(compute_loss(ORIGIN, comparison)) == statements
+@pytest.mark.parametrize(("loss", "statements"), REPORTS.values(), ids=REPORTS)
+def test_a_report_says_what_is_undone_lost_or_unknown(loss: Loss, statements: list[str]) -> None:
+    assert list_loss_statements(loss) == statements
 
 
-@pytest.mark.parametrize("to_store", [None, {"a:/data"}], ids=["report", "plan"])
+@pytest.mark.parametrize("to_store", [None, frozenset({"a:/data"})], ids=["report", "plan"])
 @pytest.mark.parametrize("has_later_writes", [False, True], ids=["stopped", "serving"])
 @pytest.mark.parametrize("name", REPORTS)
-def test_the_text_says_what_the_fields_say(name: str, has_later_writes: bool, to_store: set[str] | None) -> None:
-    comparison = replace(REPORTS[name][0], has_later_writes=has_later_writes and name != "all hosts are empty")
-    loss = LossModel.from_loss(compute_loss(ORIGIN, comparison, to_store))
-    report = {"applied": False, "loss": loss.model_dump()}
-    check_text(["disaster-restore"], report, format_plain([LabelledLines(loss.lines)]))
+def test_the_text_says_what_the_fields_say(name: str, has_later_writes: bool, to_store: frozenset[str] | None) -> None:
+    loss = replace(REPORTS[name][0], has_later_writes=has_later_writes and name != "all hosts are empty")
+    model = LossModel.from_loss(replace(loss, to_store=to_store))
+    report = {"applied": False, "loss": model.model_dump()}
+    check_text(["disaster-restore"], report, format_plain([LabelledLines(model.lines)]))
 
 
 def test_keys_that_are_dropped_with_their_leases_are_lost() -> None:
     origin = ORIGIN._replace(dropped_leases=(DatabaseLease("a1", 30, (b"/locks/a",)), DatabaseLease("b2", 60)))
-    assert describe_loss(compute_loss(origin, compare(member("a")))) == [
+    assert describe_loss(compare(member("a"), origin=origin)) == [
         ("lost", "keys with a lease, which clients have to create again: 1 key below /locks/ (TTL 30 s)"),
         ("lost", "nothing else"),
     ]
 
 
 def test_a_plan_never_says_that_nothing_is_lost_while_clients_can_write() -> None:
-    assert describe_loss(compute_loss(ORIGIN, compare(member("a"), has_later_writes=True), {"a:/data"})) == [
+    assert describe_loss(compare(member("a"), has_later_writes=True, to_store={"a:/data"})) == [
         ("undone", "whatever clients write until the members are stopped; kept in a safety snapshot")
     ]
 
 
 def test_a_plan_promises_no_snapshot_of_later_writes_if_no_member_has_its_files() -> None:
-    loss = compute_loss(ORIGIN, compare(member("a"), has_later_writes=True), {"a:/data"}, has_open_files=False)
+    loss = compare(member("a"), has_later_writes=True, to_store={"a:/data"}, has_open_files=False)
     assert describe_loss(loss) == [
         ("lost", "whatever clients write from now on; the members' files were deleted or replaced")
     ]
@@ -180,8 +179,8 @@ def test_a_plan_promises_no_snapshot_of_later_writes_if_no_member_has_its_files(
 
 def test_a_plan_promises_a_snapshot_only_for_the_directories_that_it_stores() -> None:
     copies = (member(host, 15, history=host, is_assumed=True) for host in "ab")
-    comparison = compare(*copies, unread=(UnreadCopy("c:/data", "not-read"), UnreadCopy("c:/other", "not-read")))
-    assert list_loss_statements(compute_loss(ORIGIN, comparison, {"a:/data", "c:/data"})) == [
+    loss = compare(*copies, unread=(UnreadCopy("c:/data", "not-read"), UnreadCopy("c:/other", "not-read")))
+    assert list_loss_statements(replace(loss, to_store=frozenset({"a:/data", "c:/data"}))) == [
         NOT_COMPARED.format("a") + "; kept in a safety snapshot",
         NOT_COMPARED.format("b") + "; kept only in b:/data",
         UNKNOWN.format("c:/data", "the data was not read; it will be read and stored after the restore"),
@@ -192,7 +191,7 @@ def test_a_plan_promises_a_snapshot_only_for_the_directories_that_it_stores() ->
 ALONE = member("c", 60, history="alone")
 DOWN: dict[str, Any] = {"required_hosts": HOSTS}
 #: The source, the copies, further facts, and the member whose data undoes the restore.
-UNDOS: dict[str, tuple[str, list[ComparedCopy], dict[str, Any], str | None]] = {
+UNDOS: dict[str, tuple[str, list[DataCopy], dict[str, Any], str | None]] = {
     "that of most members, not the highest revision": (
         "s0",
         [member("a", 29), member("b", 30), ALONE],
@@ -236,7 +235,7 @@ UNDOS: dict[str, tuple[str, list[ComparedCopy], dict[str, Any], str | None]] = {
 
 @pytest.mark.parametrize(("source", "copies", "facts", "host"), UNDOS.values(), ids=UNDOS)
 def test_the_undo_restores_the_data_that_clients_had(
-    source: str, copies: list[ComparedCopy], facts: dict[str, Any], host: str | None
+    source: str, copies: list[DataCopy], facts: dict[str, Any], host: str | None
 ) -> None:
-    previous_data = compute_loss(ORIGIN._replace(name=source), compare(*copies, **facts)).previous_data
+    previous_data = compare(*copies, origin=ORIGIN._replace(name=source), **facts).previous_data
     assert (previous_data and previous_data.host) == host

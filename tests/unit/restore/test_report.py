@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from tests.support.restore.restores import make_compared_copy
 from flows.reports.common import MemberModel, PhaseTiming, PlanModel
 from flows.reports.loss import LossModel
 from flows.reports.restore import RestoredTimeline, RestoreReport
@@ -11,8 +12,9 @@ from tasks.base.output.markdown import format_markdown
 from tasks.base.output.plain import format_plain, format_state_message
 from tasks.base.run import Run
 from tasks.machines.plans.model import Outcome, PhaseRecord
-from tasks.machines.timelines.previous_copies import ComparedCopy, DataComparison
-from tasks.operations.restore.loss import RestoredOrigin, compute_loss
+from tasks.data.copies.data_copy import DataCopy
+from tasks.data.copies.loss import Loss
+from tasks.data.copies.loss import RestoredOrigin
 from tasks.operations.restore.model import Milestone
 from tests.support.members.member_facts import Condition
 from tests.support.plans.examples import plan_example_restore
@@ -40,8 +42,8 @@ def make_report(**changes: object) -> RestoreReport:
 
 
 def test_the_text_and_the_state_message_have_the_loss_and_the_command_that_undoes_it() -> None:
-    copy = ComparedCopy("etcd-01:/data", "etcd-01", 1, 252, 100, "history", "20261225T000000Z-0a0a0a0a")
-    report = make_report(loss=LossModel.from_loss(compute_loss(RestoredOrigin(), DataComparison((copy,)))))
+    copy = make_compared_copy("etcd-01:/data", 252, 100, snapshot="20261225T000000Z-0a0a0a0a")
+    report = make_report(loss=LossModel.from_loss(Loss((copy,))))
     lines = [
         f"prod-a: restored from {SNAPSHOT}; 3 members, leader etcd-01",
         "restored   the state of 14:30; 20 keys",

@@ -47,7 +47,7 @@ from tasks.machines.releases.etcd_tools import LocalEtcdBinaries, ensure_local_e
 from tasks.machines.releases.etcd_versions import minor_version_of, parse_version
 from tasks.machines.ssh.shell import Shell
 from tasks.machines.timelines.host_timelines import get_timeline_at
-from tasks.machines.timelines.previous_copies import DataDirProblem
+from tasks.data.snapshots.database.file import DataDirProblem
 
 
 @dataclass(frozen=True)

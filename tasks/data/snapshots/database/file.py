@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Self
+from typing import Literal, Self
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.copy_id import CopyId
@@ -34,10 +34,11 @@ from tasks.machines.etcd.members import HashKV
 from tasks.machines.install.download import fetch_worker_tools
 from tasks.machines.parallel import ContextThreadPool
 from tasks.machines.releases.etcd_tools import LocalEtcdBinaries
-from tasks.machines.timelines.previous_copies import DataDirProblem
 from tasks.machines.timelines.record import Timeline
 lazy from tasks.machines.etcd.client import EtcdClient
 
+#: Why a data directory gave only a part of its writes. ``no-database``: the log is not that of the database.
+DataDirProblem = Literal["damaged", "no-database", "damaged-log", "no-log"]
 _READ_BYTES = 1 << 20
 
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from tasks.data.snapshots.database.messages import (
     DeleteRangeRequest,
@@ -13,7 +13,6 @@ from tasks.data.snapshots.database.messages import (
     parse_message,
 )
 from tasks.data.snapshots.replay.member_log import MemberLog, read_requests
-from tasks.machines.timelines.previous_copies import LoggedChange
 
 #: Fields of ``InternalRaftRequest``; the first three are also those of ``RequestOp``.
 PUT, DELETE, TRANSACTION, REVOKE = "put", "delete_range", "txn", "lease_revoke"
@@ -23,6 +22,17 @@ OTHER_CHANGES = frozenset(
 )
 _MAX_NESTED_TRANSACTIONS = 128  # etcd's default limit for all operations of one
 _VERSION_TARGET, _CREATE_REVISION_TARGET, _MOD_REVISION_TARGET = range(3)
+
+
+class LoggedChange(NamedTuple):
+    """What a request in a log asks for.
+
+    Args:
+        key: The first one, if a range is deleted. The lease's id in hex, if one is revoked.
+    """
+
+    action: Literal["put", "delete", "delete-range", "revoke-lease"]
+    key: bytes
 
 
 @dataclass(frozen=True)
