@@ -18,11 +18,10 @@ from tasks.base.run import task
 from tasks.data.cluster.facts import gather_certificate_facts
 from tasks.data.cluster.member_status import require_healthy_members
 from tasks.data.cluster.state import ClusterState
+from tasks.data.copies.loss import Loss
 from tasks.health.preflight import add_waiver_notes
 from tasks.machines.plans.model import Outcome, Plan
-from tasks.data.copies.loss import Loss
 from tasks.operations.monitoring.targets import update_prometheus_targets
-from tasks.data.copies.loss import RestoredOrigin
 
 
 class BootstrapReport(PlannedReport):
@@ -101,22 +100,22 @@ def report_bootstrap(
     if cluster.monitoring_host or outcome:
         update_prometheus_targets(cluster)
     is_new = not cluster.is_externally_managed and not any(host_facts.state for host_facts in state.facts.values())
-    comparison = outcome.comparison if outcome else None
+    loss = outcome.loss if outcome and isinstance(outcome.loss, Loss) else None
     return BootstrapReport(
         plan=PlanModel.from_plan(plan),
         applied=not plan.empty,
         members=MemberModel.from_statuses(cluster, require_healthy_members(cluster), facts),
         preflight=list(findings),
         hooks_failed=outcome.failed_hooks if outcome else {},
-        previous_data=_list_previous_data(comparison) if comparison else [],
-        loss=LossModel.from_loss(compute_loss(RestoredOrigin(), comparison)) if comparison else None,
+        previous_data=_list_previous_data(loss) if loss else [],
+        loss=LossModel.from_loss(loss) if loss else None,
         cluster_argument=cluster.cli_argument,
         first_steps=tuple(list_first_steps(cluster)) if is_new else (),
     )
 
 
-def _list_previous_data(comparison: Loss) -> list[str]:
-    return list(dict.fromkeys(copy.snapshot for copy in comparison.compared if copy.host and copy.snapshot))
+def _list_previous_data(loss: Loss) -> list[str]:
+    return list(dict.fromkeys(copy.snapshot for copy in loss.compared if copy.host and copy.snapshot))
 
 
 def list_first_steps(cluster: Cluster) -> Iterator[CommandLine]:

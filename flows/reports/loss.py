@@ -4,12 +4,7 @@ from typing import Literal
 
 from tasks.base.output.keys import KeyName
 from tasks.base.output.report import RenderOnly, ReportPart
-from tasks.data.copies.loss import LoggedWrites
-from tasks.data.copies.loss import LogObstacle
-from tasks.data.copies.loss import UnreadReason
-from tasks.data.copies.loss import AuthLoss
-from tasks.data.copies.loss import Loss
-from tasks.data.copies.loss import PreviousHistory
+from tasks.data.copies.loss import AuthLoss, LoggedWrites, LogObstacle, Loss, PreviousHistory, UnreadReason
 from tasks.operations.restore.loss_text import LossLine, describe_loss, list_loss_statements
 from tasks.operations.restore.model import Restore
 from tasks.operations.restore.previous_data import compute_planned_loss
@@ -54,7 +49,7 @@ class NotComparedModel(ReportPart):
     @classmethod
     def from_history(cls, history: PreviousHistory) -> NotComparedModel:
         """Describe copies that could not be compared."""
-        names = [copy.name for copy in history.copies]
+        names: list[str] = [copy.name for copy in history.copies]
         return cls(copies=names, last_revision=history.newest.revision, snapshot=history.newest.snapshot)
 
 

@@ -15,7 +15,7 @@ from tasks.data.cluster.state import ClusterState, data_dir_timeline_number, unm
 from tasks.data.copies.data_copy import DataCopy, Difference
 from tasks.data.copies.hash_readers import HashReader
 from tasks.data.copies.inventory import Decision, list_restore_decisions
-from tasks.data.snapshots.database.file import Database
+from tasks.data.snapshots.database.file import Database, DataDirProblem
 from tasks.errors import EtcdFlowsError
 from tasks.machines.etcd.members import ClusterView, HashKV, MemberStatus, hashkv_timeout, may_hash_all_data
 from tasks.machines.etcd.ranking import group_by_cluster, select_largest_cluster
@@ -23,7 +23,6 @@ from tasks.machines.etcd.tasks import get_cluster_revision, get_member_hash, get
 from tasks.machines.hosts.facts import DataDir, HostFacts
 from tasks.machines.parallel import run_on_hosts
 from tasks.machines.timelines.host_timelines import get_data_dir_timeline
-from tasks.data.snapshots.database.file import DataDirProblem
 from tasks.machines.timelines.record import timeline_start_time
 
 

@@ -19,6 +19,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message
 from tasks.base.output.progress import emit
 from tasks.data.copies.data_copy import DataCopy
+from tasks.data.copies.loss import LoggedWrites, LogObstacle, UnreadCopy
 from tasks.data.copies.restore_choice import RestoreSurvey
 from tasks.data.snapshots.database.bolt_file import BoltFile
 from tasks.data.snapshots.database.contents import append_checksum
@@ -30,9 +31,6 @@ from tasks.data.snapshots.verify.temporary_member import TemporaryMemberFailed
 from tasks.errors import EtcdFlowsError, SnapshotDamaged
 from tasks.machines.install.actions import is_test_write
 from tasks.machines.releases.etcd_tools import ensure_local_etcd_binaries, release_for_snapshot
-from tasks.data.copies.loss import LoggedWrites
-from tasks.data.copies.loss import LogObstacle
-from tasks.data.copies.loss import UnreadCopy
 
 
 class LogPosition(NamedTuple):

@@ -24,13 +24,9 @@ from tasks.data.copies.hash_readers import HashReader, add_hashes_for, open_hash
 from tasks.data.copies.host_copies import describe_members, describe_read_data_dir, explain_unreadable_dir
 from tasks.data.copies.inventory import Inventory
 from tasks.data.copies.last_writes import TailObstacle, get_log_position, list_logged_writes
+from tasks.data.copies.loss import LoggedWrites, Loss, ServedBackup, UnreadCopy, UnreadReason
 from tasks.data.copies.preserve import preserve_database
-from tasks.data.copies.restored_data import (
-    SourceComparer,
-    has_backup_data,
-    open_source_comparer,
-    add_common_revision
-)
+from tasks.data.copies.restored_data import SourceComparer, add_common_revision, has_backup_data, open_source_comparer
 from tasks.data.copies.stored_copies import StoredCopies, list_stored_copies
 from tasks.data.snapshots.capture.data_dir_reader import DataDirReader
 from tasks.data.snapshots.capture.remote_database import read_remote_database_revision
@@ -42,12 +38,6 @@ from tasks.machines.hosts.facts import DataDir
 from tasks.machines.parallel import in_thread, run_on_hosts
 from tasks.machines.ssh.shell import open_shell
 from tasks.machines.timelines.host_timelines import get_data_dir_timeline, get_timeline_at
-from tasks.data.copies.data_copy import DataCopy
-from tasks.data.copies.loss import Loss
-from tasks.data.copies.loss import LoggedWrites
-from tasks.data.copies.loss import ServedBackup
-from tasks.data.copies.loss import UnreadCopy
-from tasks.data.copies.loss import UnreadReason
 from tasks.machines.timelines.record import TimelineSource, timeline_start_time
 
 PREVIOUS_DATA_REASON = "before a restore"

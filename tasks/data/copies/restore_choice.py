@@ -29,13 +29,13 @@ from tasks.data.copies.data_copy import DataCopy
 from tasks.data.copies.hash_readers import HashReader, open_hash_reader
 from tasks.data.copies.host_copies import explain_unreadable_dir
 from tasks.data.copies.inventory import Inventory, explain_candidate
+from tasks.data.copies.loss import UnreadCopy
 from tasks.data.copies.survey import CopySurvey
 from tasks.data.snapshots.capture.data_dir_reader import DataDirReader
 from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.replay.log_tail import LogTail
 from tasks.errors import EtcdFlowsError, InputError, Refused, SnapshotDamaged, SnapshotError
 from tasks.machines.timelines import rules
-from tasks.data.copies.loss import UnreadCopy
 
 #: Number of copies from before earlier restores that are offered, too, if the operator has to choose.
 _MAX_GIVEN_UP_CHOICES = 3

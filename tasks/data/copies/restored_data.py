@@ -18,6 +18,7 @@ from tasks.data.copies.data_copy import DataCopy
 from tasks.data.copies.hash_readers import HashReader, add_hashes_for, open_hash_reader
 from tasks.data.copies.host_copies import RunningMembers, read_running_members
 from tasks.data.copies.inventory import Inventory
+from tasks.data.copies.loss import Loss, ServedBackup, UnreadCopy
 from tasks.data.copies.stored_copies import StoredCopies
 from tasks.data.copies.survey import CopySurvey
 from tasks.data.snapshots.catalog import Catalog
@@ -25,10 +26,6 @@ from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.repository import reopen_repository
 from tasks.errors import EtcdFlowsError
 from tasks.machines.timelines.host_timelines import known_timeline_numbers
-from tasks.data.copies.data_copy import DataCopy
-from tasks.data.copies.loss import Loss
-from tasks.data.copies.loss import ServedBackup
-from tasks.data.copies.loss import UnreadCopy
 from tasks.machines.timelines.record import Timeline, TimelineSource
 lazy from tasks.data.snapshots.verify.scrub import compare_snapshot_copy
 
@@ -180,9 +177,7 @@ def has_backup_data(copy: DataCopy, read_hash: HashReader, backup: DataCopy) -> 
     return contains(add_hashes_for(copy, read_hash, backup), backup, Purpose.PASS_OVER)
 
 
-def _is_damaged_snapshot(
-    cluster: Cluster, catalogs: Sequence[Catalog], source: TimelineSource, copy: DataCopy
-) -> bool:
+def _is_damaged_snapshot(cluster: Cluster, catalogs: Sequence[Catalog], source: TimelineSource, copy: DataCopy) -> bool:
     """Read a snapshot that the plan would name as the only place of lost writes; whether it is damaged in all stores.
 
     Its damage is the usual reason to restore an older one. A store that fails shows nothing.

@@ -5,22 +5,15 @@ those at the end of a member's log, and ``unknown`` for what could not be read o
 """
 
 from collections.abc import Iterable, Iterator
-from dataclasses import replace
 from typing import get_args
 
 from tasks.base.output.keys import format_key
 from tasks.base.output.units import describe_revisions, format_time, plural
 from tasks.data.copies.data_copy import DataCopy
+from tasks.data.copies.loss import AuthLoss, LoggedWrites, LogObstacle, Loss, PreviousHistory, UnreadCopy, UnreadReason
 from tasks.data.snapshots.replay.log_tail import LoggedChange
-from tasks.data.copies.loss import LoggedWrites
-from tasks.data.copies.loss import LogObstacle
-from tasks.data.copies.loss import UnreadReason
 from tasks.machines.timelines.record import MIN_REVISION_BUMP
-from tasks.data.copies.loss import AuthLoss
 from tasks.operations.restore.contents import describe_leased_keys
-from tasks.data.copies.loss import Loss
-from tasks.data.copies.loss import PreviousHistory
-from tasks.data.copies.loss import UnreadCopy
 
 #: A label and its text.
 LossLine = tuple[str, str]

@@ -13,6 +13,7 @@ from tasks.base.messages import Command, Message, Options, Wording
 from tasks.base.run import current_run
 from tasks.data.cluster.disk_space import required_bytes_for_data
 from tasks.data.cluster.state import ClusterState
+from tasks.data.copies.loss import Loss
 from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.format.manifest import is_snapshot_id
 from tasks.data.snapshots.segments.recovery_target import RECOVERY_TARGET_PREFIXES
@@ -24,7 +25,6 @@ from tasks.machines.pki.plan import PkiPlan, plan_certificates
 from tasks.machines.plans.model import Outcome
 from tasks.machines.timelines import rules
 from tasks.machines.timelines.host_timelines import get_state_file, known_timeline_numbers
-from tasks.data.copies.loss import Loss
 from tasks.machines.timelines.record import StateFile, Timeline, timeline_data_dir
 from tasks.operations.restore.auth import PreviousAuth
 from tasks.operations.restore.source import RestoreSource

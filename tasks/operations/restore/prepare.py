@@ -18,6 +18,7 @@ from tasks.data.cluster.fencing import members_outside_cluster_file
 from tasks.data.cluster.inspect import refresh_state
 from tasks.data.cluster.member_status import get_current_statuses, hosts_with_running_member
 from tasks.data.cluster.state import ClusterState
+from tasks.data.copies.loss import Loss, UnreadCopy, UnreadReason
 from tasks.data.copies.restored_data import compare_named_source
 from tasks.data.kubernetes.api_server import find_api_servers
 from tasks.data.snapshots.database.contents import DatabaseEdits, append_checksum, edit_database, translate_write_errors
@@ -35,9 +36,6 @@ from tasks.machines.releases.etcd_tools import release_for_snapshot
 from tasks.machines.releases.etcd_versions import version_features
 from tasks.machines.timelines import rules
 from tasks.machines.timelines.host_timelines import known_timeline_numbers
-from tasks.data.copies.loss import Loss
-from tasks.data.copies.loss import UnreadCopy
-from tasks.data.copies.loss import UnreadReason
 from tasks.machines.timelines.record import Timeline, new_timeline, new_timeline_number
 from tasks.operations.restore.auth import check_auth_stays_enabled
 from tasks.operations.restore.checks import check_source_allowed
@@ -211,9 +209,7 @@ def _select_members(state: ClusterState, request: RestoreRequest) -> Cluster:
 def _compare_source(state: ClusterState, source: RestoreSource, request: RestoreRequest) -> Loss:
     """Compare the data with the other copies, unless that was done to choose it."""
     others, source_dir = source.others, source.original if source.original.listing else None
-    loss = others.loss or compare_named_source(
-        state, source.in_timeline, source.database, others.catalogs, source_dir
-    )
+    loss = others.loss or compare_named_source(state, source.in_timeline, source.database, others.catalogs, source_dir)
     if request.creates_cluster:  # what its hosts lack says nothing about members on other machines
         names = [member.name for member in others.members if member.name] or ["the previous members"]
         are_reinstalled = others.members and not members_outside_cluster_file(state.cluster, others.members)

@@ -27,6 +27,8 @@ from tasks.data.cluster.safety_snapshot import (
     warn_if_not_required,
 )
 from tasks.data.cluster.state import ClusterState, data_dir_timeline_number, unmanaged_timeline_number
+from tasks.data.copies.data_copy import DataCopy
+from tasks.data.copies.loss import Loss, RestoredOrigin, UnreadCopy
 from tasks.data.copies.preserve import preserve_database
 from tasks.data.copies.previous_dirs import (
     PREVIOUS_DATA_REASON,
@@ -49,14 +51,9 @@ from tasks.machines.plans.model import Outcome, Phase, RunContext, Stage, Step, 
 from tasks.machines.plans.phases import ClusterPhase, build_steps_task
 from tasks.machines.ssh.shell import FileWrite, open_shell
 from tasks.machines.timelines.host_timelines import get_data_dir_timeline
-from tasks.data.copies.data_copy import DataCopy
-from tasks.data.copies.loss import Loss
-from tasks.data.copies.loss import UnreadCopy
 from tasks.operations.restore.auth import find_auth_loss
 from tasks.operations.restore.contents import list_revoked_leases
 from tasks.operations.restore.hooks import pending_hook_names
-from tasks.data.copies.loss import Loss
-from tasks.data.copies.loss import RestoredOrigin
 from tasks.operations.restore.model import Restore
 
 _PREVIOUS_DATA_TASK = "store-previous-data"

@@ -5,15 +5,15 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from tasks.base.copy_id import CopyId
 from tasks.base.config.cluster import Cluster, Host, RestoreHook, RestoreHooks
 from tasks.base.config.snapshots import StoreSettings
+from tasks.base.copy_id import CopyId
 from tasks.data.cluster.state import ClusterState
+from tasks.data.copies.data_copy import DataCopy
+from tasks.data.copies.loss import Loss
 from tasks.machines.hosts.facts import DataDirProcess, FileFact, HostFacts
 from tasks.machines.hosts.kinds.own_setup import MANAGED_FILE_HEADER
 from tasks.machines.timelines import rules
-from tasks.data.copies.data_copy import DataCopy
-from tasks.data.copies.loss import Loss
 from tasks.machines.timelines.record import TimelineSource, new_timeline
 from tasks.operations.restore.model import Restore, RestoredData, RestoreRequest, SnapshotChoice
 from tests.support.config import etcd_specs
@@ -95,9 +95,6 @@ def make_rollback(state: ClusterState) -> Restore:
     restore = make_restore(replace(state, cluster=replace(state.cluster, pki=pki)))
     taken_at = datetime(2026, 12, 24, 14, 30, tzinfo=UTC).timestamp()
     data = replace(restore.data, source=change_source(restore.data.source, taken_at=taken_at), keys=65)
-    copies = [
-        make_compared_copy(f"{name}:{facts.data_dir.path}", 250, 100)
-        for name, facts in state.facts.items()
-    ]
+    copies = [make_compared_copy(f"{name}:{facts.data_dir.path}", 250, 100) for name, facts in state.facts.items()]
     loss = Loss(tuple(copies), timeline=1, has_later_writes=True)
     return replace(restore, data=data, initial_loss=loss, current_keys=210, planned_at=taken_at + 200)

@@ -29,6 +29,7 @@ from tasks.base.findings import Finding
 from tasks.base.messages import Command
 from tasks.base.output.progress import report_phase
 from tasks.base.output.report import Report
+from tasks.data.copies.loss import Loss
 from tasks.data.snapshots.capture.pipeline import TransferStats
 from tasks.data.snapshots.capture.upload import CompletedBackup
 from tasks.data.snapshots.stores.directory import DirectoryStore
@@ -37,12 +38,10 @@ from tasks.health.registry import load_checks, run_checks, select_checks
 from tasks.health.verdict import Verdict
 from tasks.machines.plans.model import Plan
 from tasks.machines.plans.render import announce_plan
-from tasks.data.copies.loss import Loss
 from tasks.operations.backup.phases import Backup
 from tasks.operations.backup.run import PublishedBackup
 from tasks.operations.monitoring.access import describe_monitoring_access
 from tasks.operations.monitoring.verification import ScrapeTarget
-from tasks.data.copies.loss import RestoredOrigin
 from tasks.operations.restore.summary import describe_restored_data
 from tests.support.cli.terminal import draw_screen, run_on_terminal
 from tests.support.members.member_facts import CLUSTER, Condition, make_cluster_state

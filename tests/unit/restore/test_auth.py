@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.restore.restores import make_compared_copy
 from tasks.base.config.snapshots import StoreSettings
+from tasks.data.copies.loss import AuthLoss, Loss, RestoredOrigin
 from tasks.data.snapshots.capture.remote_database import open_remote_database
 from tasks.data.snapshots.database.bolt_file import BoltEditor, create_empty_bolt_file
 from tasks.data.snapshots.database.contents import append_checksum, read_auth_status
@@ -14,17 +14,11 @@ from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import Refused, SnapshotDamaged
 from tasks.machines.etcd.members import REFUSING_AUTH, UNUSED_AUTH, AuthStatus
 from tasks.machines.ssh.shell import open_shell
-from tasks.data.copies.data_copy import DataCopy
-from tasks.data.copies.loss import Loss
-from tasks.data.copies.loss import AuthLoss
-from tasks.operations.restore.auth import PreviousAuth
-from tasks.operations.restore.auth import check_auth_stays_enabled
-from tasks.operations.restore.auth import find_auth_loss
-from tasks.operations.restore.auth import select_newest_auth
-from tasks.data.copies.loss import RestoredOrigin
+from tasks.operations.restore.auth import PreviousAuth, check_auth_stays_enabled, find_auth_loss, select_newest_auth
 from tasks.operations.restore.loss_text import list_loss_statements
 from tasks.operations.restore.previous_auth import _read_stores
 from tasks.operations.restore.source import OtherCopies, RestoreSource
+from tests.support.restore.restores import make_compared_copy
 from tests.support.restore.sources import CONTENTS, make_source
 from tests.support.snapshots.samples import sample_cluster
 from tests.support.snapshots.segments import MINUTE, add_base_snapshot, add_segments, make_changes

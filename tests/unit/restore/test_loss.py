@@ -5,19 +5,15 @@ from typing import Any
 
 import pytest
 
-from tests.support.restore.restores import make_compared_copy
 from flows.reports.loss import LossModel
 from tasks.base.output.blocks import LabelledLines
 from tasks.base.output.plain import format_plain
-from tasks.data.snapshots.database.contents import DatabaseLease
 from tasks.data.copies.data_copy import DataCopy
-from tasks.data.copies.loss import Loss
+from tasks.data.copies.loss import LoggedWrites, Loss, RestoredOrigin, ServedBackup, UnreadCopy
+from tasks.data.snapshots.database.contents import DatabaseLease
 from tasks.data.snapshots.replay.log_tail import LoggedChange
-from tasks.data.copies.loss import LoggedWrites
-from tasks.data.copies.loss import ServedBackup
-from tasks.data.copies.loss import UnreadCopy
-from tasks.data.copies.loss import RestoredOrigin
 from tasks.operations.restore.loss_text import describe_loss, list_loss_statements
+from tests.support.restore.restores import make_compared_copy
 from tests.support.robustness.printed_text import check_text
 
 HOSTS = ("a", "b", "c")

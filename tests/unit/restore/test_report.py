@@ -4,21 +4,18 @@ from dataclasses import replace
 
 import pytest
 
-from tests.support.restore.restores import make_compared_copy
 from flows.reports.common import MemberModel, PhaseTiming, PlanModel
 from flows.reports.loss import LossModel
 from flows.reports.restore import RestoredTimeline, RestoreReport
 from tasks.base.output.markdown import format_markdown
 from tasks.base.output.plain import format_plain, format_state_message
 from tasks.base.run import Run
-from tasks.machines.plans.model import Outcome, PhaseRecord
-from tasks.data.copies.data_copy import DataCopy
 from tasks.data.copies.loss import Loss
-from tasks.data.copies.loss import RestoredOrigin
+from tasks.machines.plans.model import Outcome, PhaseRecord
 from tasks.operations.restore.model import Milestone
 from tests.support.members.member_facts import Condition
 from tests.support.plans.examples import plan_example_restore
-from tests.support.restore.restores import SNAPSHOT, make_restore, make_state
+from tests.support.restore.restores import SNAPSHOT, make_compared_copy, make_restore, make_state
 
 UNDO = "etcd-flows disaster-restore prod-a --snapshot 20261225T000000Z-0a0a0a0a --plan"
 

@@ -27,7 +27,7 @@ from tasks.data.snapshots.database.contents import (
     check_local_disk_space,
     hash_file,
 )
-from tasks.data.snapshots.database.file import Database
+from tasks.data.snapshots.database.file import Database, DataDirProblem
 from tasks.data.snapshots.format.manifest import CORRUPT_ALARM_NOTE
 from tasks.data.snapshots.replay.log_tail import LogTail
 from tasks.data.snapshots.replay.member_log import MemberLog, read_member_log
@@ -47,7 +47,6 @@ from tasks.machines.releases.etcd_tools import LocalEtcdBinaries, ensure_local_e
 from tasks.machines.releases.etcd_versions import minor_version_of, parse_version
 from tasks.machines.ssh.shell import Shell
 from tasks.machines.timelines.host_timelines import get_timeline_at
-from tasks.data.snapshots.database.file import DataDirProblem
 
 
 @dataclass(frozen=True)
