@@ -111,7 +111,7 @@ def download_snapshot(
         ) from error
     with _open_partial_file(destination) as file, ProgressMeter(f"downloading from {store.name}") as meter:
 
-        def write_database(stream: SnapshotStream) -> DatabaseDigest:
+        def write_database(stream: StoredBytesStream) -> DatabaseDigest:
             with _translate_disk_errors(destination):
                 file.seek(0)
                 file.truncate()
@@ -238,7 +238,7 @@ class VerifyingSnapshotReader:
     def __init__(self, manifest: Manifest, store: SnapshotStore, meter: ProgressMeter) -> None:
         self._manifest, self._store, self._meter = manifest, store, meter
 
-    def read[T](self, use: Callable[[SnapshotStream], T]) -> T:
+    def read[T](self, use: Callable[[StoredBytesStream], T]) -> T:
         """Pass the bytes to a function that verifies them, and return its result. It is called once for each read.
 
         Raises:
@@ -247,7 +247,7 @@ class VerifyingSnapshotReader:
         """
         failed_reads = FailedReads(self._store, self._manifest.object)
         while True:
-            stream = SnapshotStream(self._manifest, self._store, self._meter)
+            stream = StoredBytesStream(self._manifest, self._store, self._meter)
             try:
                 return use(stream)
             except StoreError:
@@ -256,10 +256,10 @@ class VerifyingSnapshotReader:
 
     def verify_against_manifest(self) -> DatabaseDigest:
         """Compare all bytes with the manifest, and return their digest. Raises what :meth:`read` does."""
-        return self.read(SnapshotStream.verify_against_manifest)
+        return self.read(StoredBytesStream.verify_against_manifest)
 
 
-class SnapshotStream:
+class StoredBytesStream:
     """One read of a snapshot's stored bytes, which counts and hashes them."""
 
     def __init__(self, manifest: Manifest, store: SnapshotStore, meter: ProgressMeter) -> None:
@@ -332,7 +332,7 @@ def _decode_and_write(
     store: SnapshotStore,
     keys: DecryptionKeys | None,
     write: Callable[[bytes], None],
-    stream: SnapshotStream,
+    stream: StoredBytesStream,
     *,
     hashed: bool,
 ) -> DatabaseDigest:

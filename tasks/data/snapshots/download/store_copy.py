@@ -17,7 +17,7 @@ from tasks.base.messages import Command, Message
 from tasks.base.output.progress import ProgressMeter, emit
 from tasks.data.snapshots.bundle.recovery_bundle import read_intact_bundle, recovery_bundle_key
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry
-from tasks.data.snapshots.download.fetch import SnapshotStream, VerifyingSnapshotReader
+from tasks.data.snapshots.download.fetch import StoredBytesStream, VerifyingSnapshotReader
 from tasks.data.snapshots.format.manifest import manifest_from_json, manifest_key
 from tasks.data.snapshots.format.marks import (
     VERIFICATION_LEVELS,
@@ -90,7 +90,7 @@ def copy_snapshot(
             remedy="find out what else writes there",
         )
 
-    def upload_data(stream: SnapshotStream) -> str:
+    def upload_data(stream: StoredBytesStream) -> str:
         with target.upload(manifest.object, size_hint=manifest.object_bytes) as upload:
             for chunk in stream:
                 upload.write(chunk)
