@@ -10,7 +10,7 @@ from email.utils import formatdate, make_msgid
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
-import httpx
+lazy import httpx
 
 from tasks.base.bounded_http import read_response
 from tasks.base.config.monitoring import (
