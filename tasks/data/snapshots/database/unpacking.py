@@ -58,7 +58,7 @@ _SIGNATURES = (
     ("lz4", 0, b"\x04\x22\x4d\x18"),
     ("7z", 0, b"7z\xbc\xaf\x27\x1c"),
     ("openssl", 0, b"Salted__"),
-    ("age --armor", 0, b"-----BEGIN AGE ENCRYPTED"),
+    ("armored age", 0, b"-----BEGIN AGE ENCRYPTED"),
     ("gpg", 0, b"-----BEGIN PGP MESSAGE"),
     # The packet with the session key: for a passphrase, Curve25519, and RSA with 2048, 3072 and 4096 bits.
     *(("gpg", 0, bytes.fromhex(start)) for start in ("8c0d04", "845e03", "85010c03", "85018c03", "85020c03")),
@@ -72,7 +72,7 @@ _DECOMPRESSORS: dict[str, Callable[[Any], BufferedIOBase]] = {
     "zstd": partial(zstd.open, options={zstd.DecompressionParameter.window_log_max: 31}),
 }
 #: Only recognized, since they may have a snapshot. Python may be built without the libraries for the first two.
-_UNSUPPORTED_FORMATS = ("bzip2", "xz", "lz4", "7z", "openssl", "age --armor", "gpg")
+_UNSUPPORTED_FORMATS = ("bzip2", "xz", "lz4", "7z", "openssl", "armored age", "gpg")
 _UNCHANGED_STATE = "nothing was changed"
 _UNPACK_REMEDY = "unpack the snapshot yourself, and give that file"
 
