@@ -1,6 +1,5 @@
 """While no store gets new data, restores and repairs run to their end, and destroy no data that has no other copy."""
 
-import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -67,7 +66,9 @@ def test_a_restore_of_members_without_files_can_be_undone_although_another_store
     (store,) = yaml.safe_load(members.file.read_text())["snapshots"]["stores"]
     edit_snapshots(members, stores=[store, {"name": "lost", "directory": str(members.root / "not/mounted")}])
     for host in members.cluster.hosts:
-        shutil.rmtree(next(Path(host.paths.data_dir).glob("*/member")))
+        # The directories stay: etcd lists them every 30 s, and exits if it can't.
+        for path in list(Path(host.paths.data_dir).glob("*/member/*/*")):
+            path.unlink()
     report = members.run(*RESTORE, "--snapshot", "latest", "--store", store["name"])
     assert read_greeting(members) == "hello"
     (file,) = list_saved_files(members)
