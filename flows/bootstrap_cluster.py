@@ -18,6 +18,7 @@ from flows.reports.restore import RestoreReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
+from flows.runtime.outdated_file import judge_file, keep_current_settings, record_file_on_hosts, warn_if_outdated
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message, Options
 from tasks.base.run import task
@@ -56,7 +57,9 @@ def bootstrap_cluster(cluster: Cluster, options: BootstrapCluster) -> BootstrapR
     state = inspect_cluster(cluster)
     file_version = state.cluster.release.version
     # Members keep their version: only upgrade-cluster changes it.
-    state = replace(state, cluster=with_installed_version(state.cluster, state.facts))
+    state = judge_file(replace(state, cluster=with_installed_version(state.cluster, state.facts)), options.store)
+    if snapshot:
+        state = keep_current_settings(state)
 
     if snapshot and is_control_plane_lost(state):
         checks.check_all_hosts_reachable(state, options.accept)
@@ -64,7 +67,8 @@ def bootstrap_cluster(cluster: Cluster, options: BootstrapCluster) -> BootstrapR
     check_endpoint_can_be_set(state, options.api_endpoint)
     checks.check_bootstrap_can_help(state)
     if not snapshot and checks.can_only_start_members(state):
-        return only_start_stopped_members(state, options)
+        is_confirmed = options.confirm == cluster.name
+        return only_start_stopped_members(state if is_confirmed else keep_current_settings(state), options)
 
     checks.check_all_hosts_reachable(state, options.accept)
     if not snapshot:
@@ -80,7 +84,8 @@ def apply_cluster_file(state: ClusterState, file_version: str, options: Bootstra
     """Set up or update all hosts, and etcd's users. ``file_version`` is etcd's version in the cluster file."""
     identity = ClusterIdentity.generate()  # used only if the cluster is new
     nodes_to_restart = checks.find_control_planes_to_restart(state)
-    users = inspect_users(state)
+    is_outdated_restore = bool(options.from_snapshot and state.cluster.file_status.outdated)
+    users = NO_USER_CHANGES if is_outdated_restore else inspect_users(state)
 
     @task("compute-plan")
     def compute_plan(facts: Mapping[str, HostFacts]) -> Plan:
@@ -88,9 +93,12 @@ def apply_cluster_file(state: ClusterState, file_version: str, options: Bootstra
         with checks.checking_live_state(current_state):
             authority = load_ca_without_key(state.cluster)
             current_plan = plan_bootstrap(current_state, authority, identity, options.accept, nodes_to_restart, users)
-        return confirm_risks(current_state, current_plan, options, users)
+        return current_plan if is_outdated_restore else confirm_risks(current_state, current_plan, options, users)
 
     plan = compute_plan(state.facts)
+    is_confirmed = options.confirm == state.cluster.name
+    if not is_confirmed and not is_outdated_restore:
+        warn_if_outdated(state.cluster)
     checks.check_file_has_all_voters(state, plan)
     findings = checks.run_preflight_for_plan(state, plan, options.accept)
     plan = checks.note_kept_version(add_waiver_notes(plan, findings), state, file_version, plan_only=options.plan_only)
@@ -103,6 +111,8 @@ def apply_cluster_file(state: ClusterState, file_version: str, options: Bootstra
     # Locks the hosts, plans again, and runs the phases.
     with checks.advising_if_members_fail(state):
         outcome = apply_plan(state.cluster, plan, cluster_lock(state.cluster, FLOW), compute_plan)
+    if not options.from_snapshot:
+        record_file_on_hosts(state, [""] if is_confirmed else [])
     return report_bootstrap(state, plan, findings, outcome)
 
 
@@ -148,7 +158,7 @@ def plan_bootstrap(
 def confirm_risks(
     state: ClusterState, plan: Plan, options: BootstrapCluster, users: UserPlan = NO_USER_CHANGES
 ) -> Plan:
-    """Return the plan with a note on each of its risks: it undoes a change of the settings, or locks clients out.
+    """Return the plan with a note on each of its risks: the cluster file is outdated, or it locks clients out.
 
     Raises:
         Refused: It has one, and is to be applied without a confirmation.
@@ -170,10 +180,7 @@ def only_start_stopped_members(state: ClusterState, options: BootstrapCluster) -
     Raises:
         Refused: The members were started, and the other hosts still need more; the error says what.
     """
-
-    def compute_plan(current_state: ClusterState) -> Plan:
-        return confirm_risks(current_state, phases.plan_start_stopped_members(current_state), options)
-
+    compute_plan = phases.plan_start_stopped_members
     plan = compute_plan(state)
     publish_plan(plan)
     check_needs(state.cluster, plan, state.facts, plan_only=options.plan_only)

@@ -14,9 +14,11 @@ from flows.reports.common import PlanModel
 from flows.reports.monitoring import MonitoringReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.cluster_flow import cluster_flow
+from flows.runtime.outdated_file import check_file_is_current, record_file_on_hosts
 from tasks.base.config.cluster import Cluster
 from tasks.data.clients.live_users import is_auth_enabled
 from tasks.data.clients.metrics_access import check_prometheus_cannot_write
+from tasks.data.cluster.authority import recover_ca
 from tasks.data.cluster.inspect import inspect_cluster, refresh_state
 from tasks.data.cluster.locking import cluster_lock
 from tasks.data.cluster.needs import check_needs
@@ -45,7 +47,8 @@ def enable_monitoring(cluster: Cluster, options: EnableMonitoring) -> Monitoring
     if options.remove:
         return disable_monitoring(cluster, plan_only=options.plan_only)
     inputs = read_monitoring_inputs(cluster)
-    state = inspect_cluster(cluster)
+    state = check_file_is_current(inspect_cluster(cluster), "hosts", "etcd", "pki", "monitoring", "receivers")
+    recover_ca(cluster, state.facts)  # on a machine that lacks it
     facts = inspect_monitoring_host(cluster)
     if state.quorum is None and not is_monitored(cluster, facts):
         raise diagnose_cluster(state).to_error("nothing was changed; monitoring would send alerts at once")
@@ -80,6 +83,7 @@ def enable_monitoring(cluster: Cluster, options: EnableMonitoring) -> Monitoring
         lock = lock_monitoring_host(cluster, FLOW)
         with reporting_changed_members(member_plan):
             apply_plan(cluster, host_plan, lock, plan_host, fetch_releases=fetch_monitoring_releases)
+    record_file_on_hosts(state)
     return MonitoringReport(
         plan=PlanModel.from_plan(plan),
         applied=not plan.empty,

@@ -15,8 +15,10 @@ from flows.declarations.clusters import AddMember, ReplaceMember
 from flows.reports.members import JoinReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.approval import check_confirmation, name_requesters
+from flows.runtime.outdated_file import judge_file, keep_current_settings, record_file_on_hosts
 from flows.runtime.repair import authorize_replacement, record_if_replaced
 from tasks.base.config.cluster import Cluster
+from tasks.base.config.shared_settings import name_entry
 from tasks.base.findings import Finding
 from tasks.base.output.progress import emit
 from tasks.data.cluster.authority import recover_ca
@@ -60,6 +62,7 @@ def join_member(cluster: Cluster, options: AddMember | ReplaceMember) -> JoinRep
     warn_unreachable_hosts(state.host_errors)
     check_has_newest_data(state, options.accept)  # a cluster that serves may be an empty one
     state = replace(state, cluster=with_installed_version(state.cluster, state.facts_of_listed_members))
+    state = keep_current_settings(judge_file(state))  # an outdated cluster file reverts nothing
     reachable = state.cluster.with_only_hosts(state.facts)  # settings name all members, but only these are changed
     identity = ClusterIdentity.generate()  # for a cluster of another tool, which has no timeline yet
     recover_ca(reachable, state.facts)  # on a machine that lacks it
@@ -96,6 +99,7 @@ def join_member(cluster: Cluster, options: AddMember | ReplaceMember) -> JoinRep
     emit("detail", f"requested by {requesters}: {options.reason or 'no reason given'}")
     outcome = apply_plan(reachable, plan, lock, replan, exact=True, approval=approval)
     record_if_replaced(cluster, options)
+    record_file_on_hosts(state, [name_entry("hosts", host.name)])  # the member is where the file has it
     members = update_targets_and_read_members(state.cluster, reachable)
     return JoinReport.from_outcome(plan, join, outcome, members, seconds=time.monotonic() - started)
 

@@ -20,12 +20,15 @@ In a checkout, also: ``flows/snapshot_backup.py:snapshot_backup``
 from flows.declarations.backups import SnapshotBackup
 from flows.reports.backup import BackupReport, PlannedBackupReport
 from flows.runtime.cluster_flow import cluster_flow
+from flows.runtime.outdated_file import add_file_status, warn_if_outdated
 from flows.runtime.requester import name_requester
 from tasks.base.config.cluster import Cluster
 from tasks.base.overrides import Override
+from tasks.data.cluster.authority import recover_ca_if_missing
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.data.snapshots.stores.phase import apply_store_plan
 from tasks.health.checks.next_backup import note_refused_backup
+from tasks.machines.hosts.history_file import read_host_histories
 from tasks.machines.plans.model import Plan, Stage, make_plan
 from tasks.machines.plans.render import publish_plan
 from tasks.operations.backup.phases import (
@@ -48,8 +51,13 @@ def snapshot_backup(cluster: Cluster, options: SnapshotBackup) -> PlannedBackupR
         sources = rank_members(cluster)  # an up-to-date follower first, then the leader
         is_confirmed = Override.CURRENT_DATA in options.accept
         requester = name_requester(options.requested_by)
-        backup = Backup(cluster, stores, sources, options.kind, options.reason, requester, is_confirmed)
-        backup.allows_retired_keys = Override.RETIRED_KEY in options.accept
+        responding = cluster.with_only_hosts(sources.addresses)
+        if not options.plan_only:
+            recover_ca_if_missing(responding)  # so that this backup has it, too
+        elif Override.EARLIER_SETTINGS not in options.accept:  # a backup learns this from the stores that it writes to
+            cluster = add_file_status(cluster, read_host_histories(cluster, responding.hosts))
+            warn_if_outdated(cluster)
+        backup = Backup(cluster, stores, sources, options.kind, options.reason, requester, is_confirmed, options.accept)
         plan = plan_backup(backup)
         publish_plan(plan, "store")
         if options.plan_only:

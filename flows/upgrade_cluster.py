@@ -15,6 +15,7 @@ from flows.reports.common import PlanModel
 from flows.reports.upgrade import UpgradeReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.cluster_flow import cluster_flow
+from flows.runtime.outdated_file import check_file_is_current, record_file_on_hosts
 from tasks.base.config.cluster import Cluster
 from tasks.base.overrides import Override
 from tasks.data.cluster.facts import add_lost_host_remedies, raise_host_errors
@@ -23,7 +24,6 @@ from tasks.data.cluster.locking import cluster_lock
 from tasks.data.cluster.needs import check_needs
 from tasks.data.cluster.safety_snapshot import plan_final_backup
 from tasks.data.cluster.state import ClusterState
-from tasks.machines.install.host_steps import describe_outdated_file
 from tasks.machines.plans.model import Phase, Plan, Stage, make_plan
 from tasks.machines.plans.render import publish_plan
 from tasks.operations.shared_steps.phases import plan_hash_comparison
@@ -49,7 +49,7 @@ FLOW = UpgradeCluster.flow.name
 @cluster_flow(UpgradeCluster)
 def upgrade_cluster(cluster: Cluster, options: UpgradeCluster) -> UpgradeReport:
     check_target_version_set(cluster)
-    state = inspect_cluster(cluster)
+    state = check_file_is_current(inspect_cluster(cluster), "hosts", "etcd", "monitoring")
     cluster = state.cluster
     raise_host_errors(add_lost_host_remedies(cluster, state.facts, dict(state.host_errors)))
     plan = plan_upgrade(state, options.accept)
@@ -68,6 +68,7 @@ def upgrade_cluster(cluster: Cluster, options: UpgradeCluster) -> UpgradeReport:
         lambda facts: plan_upgrade(refresh_state(state, facts), options.accept),
         fetch_releases=fetch_releases,
     )
+    record_file_on_hosts(state)
     verify_and_publish_members(cluster)
     return UpgradeReport(plan=PlanModel.from_plan(plan), applied=True, version=cluster.release.version)
 
@@ -85,12 +86,11 @@ def plan_upgrade(state: ClusterState, accept: Collection[str] = ()) -> Plan:
             plan_remaining=lambda _: _plan_rest(verify_members_unchanged(state), accept),
         )
         stages = [plan_version_stage(state, change, accept, is_last=change is changes[-1]) for change in changes]
-        outdated = describe_outdated_file(cluster, state.facts)
         return make_plan(
             FLOW,
             cluster.name,
             [rehearsal, *stages, plan_final_backup(state, "the upgrade")],
-            [*filter(None, [outdated]), *upgrade_notes(changes)],
+            upgrade_notes(changes),
         )
 
     repair = Stage(

@@ -48,7 +48,7 @@ class SnapshotBackup(FlowOptions):
     )
     requested_by: str = requested_by_option("manifest")
     reason: str = reason_option("manifest")
-    accept: tuple[str, ...] = accept_option(Override.CURRENT_DATA, Override.RETIRED_KEY)
+    accept: tuple[str, ...] = accept_option(Override.CURRENT_DATA, Override.EARLIER_SETTINGS, Override.RETIRED_KEY)
     plan_only: bool = plan_only_option("Show source and stores; take no snapshot.")
 
 

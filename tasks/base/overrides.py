@@ -47,6 +47,8 @@ class Override(StrEnum):
     LEAVE_OUT_TAKEN = "leave-out-taken"
     #: Encrypt backups for a key that later backups had dropped, or store plain data again.
     RETIRED_KEY = "retired-key"
+    #: The cluster file is right, although it returns to earlier settings, or contradicts another copy's edit.
+    EARLIER_SETTINGS = "earlier-settings"
     #: Retention removes most of a store's snapshots, or of its changes, at once.
     MASS_REMOVAL = "mass-removal"
     #: All backups are on a member's own disk, as in a demo.

@@ -17,7 +17,7 @@ from tasks.machines.parallel import ContextThreadPool
 
 #: Modules of checks, causes before their symptoms: reports name the first problem. Any other module comes last.
 _CAUSES_FIRST = (
-    *("access", "hosts", "machines", "clocks", "disks"),
+    *("access", "cluster_file", "hosts", "machines", "clocks", "disks"),
     *("members", "latency", "hooks", "voters", "kubernetes", "certificates"),
     *("restart", "network", "replacement", "data"),
     *("backups", "retention", "restore", "keys", "stored_backups", "restorability", "stores"),

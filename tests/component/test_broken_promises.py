@@ -58,7 +58,7 @@ def test_the_check_fails_without_a_backup_and_without_the_age_key(site: DemoSite
 
 def test_backups_only_on_the_members_disk_fail_the_check_unless_that_is_accepted(site: DemoSite) -> None:
     edit_snapshot_settings(site, stores=[{"name": "local", "directory": str(site.directory / "backups")}])
-    site.run("snapshot-backup", CLUSTER)
+    site.run("snapshot-backup", CLUSTER, "--accept", "earlier-settings")
     report = check(site)
     assert list_broken_promises(report) == BACKUP_PROMISES
     assert "on the same disk as etcd-01" in report["promises"][-1]["evidence"]

@@ -383,6 +383,7 @@ def test_a_restore_is_approved_by_plain_http(site: ServeSite) -> None:
     run_drill_with_named_tasks(site)
     (snapshot,) = assert_all_snapshots_are_listed(site)
     assert f"snapshot {snapshot[-8:]} stored" in backup["message"]
+    assert site.run("bootstrap-cluster", "alpha", "--confirm", "alpha").returncode == 0, "the store was removed again"
     assert site.trigger("check-cluster", "alpha")["code"] == 0
     line = next(line for line in site.request("GET", page)["data"].splitlines() if line.startswith("| alpha"))
     assert "[healthy](../../runs/flow-run/" in line

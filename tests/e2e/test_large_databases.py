@@ -162,12 +162,13 @@ def test_a_survivor_with_a_new_user_wins_over_the_continuous_backup(
     product.run_ok("disaster-restore", *CONFIRM)
     assert survivor_state in etcdctl(hosts[2], "user list").split()
     product.write(content)
+    product.bootstrap(*CONFIRM)
 
 
 def test_clients_write_again_before_a_corrupt_member_is_copied(cluster: RunningCluster) -> None:
     product, hosts = cluster.product, cluster.hosts
     cluster.update_etcd_settings(corruption_checks=True, extra={"ETCD_COMPACT_HASH_CHECK_TIME": "2s"})
-    product.bootstrap()
+    product.bootstrap(*CONFIRM)
     first_revision = split_data(hosts, "alarm")
     etcdctl(hosts[0], f"compact {first_revision + 20}")  # the third may lack the newest revision
     wait_until("etcd raises the alarm", lambda: "CORRUPT" in hosts[0].exec("etcdctl alarm list"), 60)

@@ -62,7 +62,7 @@ def test_settings_change_member_by_member(trio: RunningCluster) -> None:
     refusal = product.run("bootstrap-cluster")
     product.file.write_text(current_file)
     assert (refusal.code, [main_pid(host) for host in hosts]) == (3, before)
-    assert "ETCD_HEARTBEAT_INTERVAL: 150 -> 100" in refusal.errors[0]["message"]
+    assert "earlier values of etcd.election_ms, etcd.heartbeat_ms, etcd.memory_low" in refusal.errors[0]["message"]
 
 
 def _assert_metrics_on_second_network(hosts: list[LabHost]) -> None:

@@ -140,7 +140,7 @@ def test_a_member_keeps_its_id_when_its_address_changes(trio: RunningCluster) ->
     assert product.bootstrap().json["plan"]["empty"]
     renumber(host, "198.18.0.93", host.address)
     product.file.write_text(original)
-    product.bootstrap()
+    product.bootstrap(*CONFIRM)
     assert member_ids(trio.hosts[0]) == before
     assert_healthy(trio.hosts)
 

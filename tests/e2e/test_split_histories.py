@@ -242,6 +242,7 @@ def test_without_a_store_the_directory_of_a_rebuilt_member_is_offered_when_all_o
     product, hosts = cluster.product, cluster.hosts
     content = yaml.safe_load(product.file.read_text())
     product.write({key: value for key, value in content.items() if key != "snapshots"})
+    product.bootstrap(*CONFIRM)
     write_keys(hosts[2], "left", 3)
     left_dir = data_dir(hosts[2])
     hosts[2].exec("systemctl stop etcd")
@@ -257,6 +258,7 @@ def test_without_a_store_the_directory_of_a_rebuilt_member_is_offered_when_all_o
     product.run_ok("disaster-restore", "--from-data-dir", f"etcd-03:{left_dir}", *CONFIRM)
     assert count_keys(hosts[0], "left") == 3
     product.write(content)
+    product.bootstrap(*CONFIRM)
     check(cluster, "healthy")
 
 

@@ -34,6 +34,7 @@ from tasks.data.clients.issued_certificates import (
     read_issued_certificates,
     record_certificate,
 )
+from tasks.data.cluster.authority import recover_ca_if_missing
 from tasks.errors import InputError, raise_if_errors
 from tasks.machines.pki.application_files import read_application_certificate, write_application_files
 from tasks.machines.pki.authority import load_ca
@@ -225,6 +226,7 @@ def _issue_certificate(
         )
     if name == "ca":
         raise InputError("'ca' can't be the name of a client: ca.crt is the CA's certificate", remedy="use another")
+    recover_ca_if_missing(cluster)
     authority = load_ca(cluster.pki)
     if authority is None:
         raise InputError(

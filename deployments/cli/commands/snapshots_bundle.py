@@ -1,6 +1,7 @@
 """``etcd-flows snapshots bundle``: recover cluster file and CA after the loss of all hosts. Needs no Prefect."""
 
 import os
+import shlex
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -17,10 +18,11 @@ from tasks.base.config.load import ClusterFileError, parse_cluster
 from tasks.base.config.snapshots import describe_store_urls, parse_store_location
 from tasks.base.config.values import PathContext
 from tasks.base.messages import NO_CLUSTER, Command, Message
-from tasks.base.output.blocks import Block, Headline, Notes, Text
+from tasks.base.output.blocks import Block, CommandLine, Headline, Notes, Text
 from tasks.base.output.report import RenderOnly, Report
 from tasks.base.overrides import Override
 from tasks.data.cluster.fencing import describe_fencing
+from tasks.data.snapshots.bundle.current_file import judge_by_catalogs
 from tasks.data.snapshots.bundle.recovered_cluster_file import BackupLocation, recover_cluster_file
 from tasks.data.snapshots.bundle.recovery_bundle import RecoveryBundle, extract_recovery_bundle
 from tasks.data.snapshots.format.signing import load_trusted_public_keys
@@ -62,11 +64,20 @@ class BundleReport(Report):
     """Why the new cluster file can't be loaded on this machine."""
     has_ca_key: RenderOnly[bool]
     has_new_hosts: RenderOnly[bool]
+    outdated_file: RenderOnly[Path | None] = (
+        None  # the file with which the stores were read, if only that is to be replaced
+    )
 
     def render(self) -> Iterator[Block]:
         """Yield the files, what the bundle lacks, and the steps to a new cluster."""
         yield Headline(f"{self.cluster}: bundle of {self.snapshot}, made {self.made}, unpacked into {self.directory}")
         yield Notes([f"  {name}" for name in self.files])
+        if self.outdated_file:
+            current_file = self.directory / "cluster.yaml.was"
+            yield Text(f"The current cluster file is {current_file}. Review it, then take over all but its paths:")
+            yield CommandLine(shlex.join(["diff", "-u", str(self.outdated_file), str(current_file)]))
+            yield Text(f"Afterwards, delete {self.directory}: it may have the CA's key.")
+            return
         uuid = f"; the cluster's UUID is {self.cluster_uuid}" if self.cluster_uuid else ""
         yield Text(f"etcd {self.etcd_version} from {self.etcd_source}{uuid}")
         if self.kubernetes_version:
@@ -152,6 +163,7 @@ def run_snapshots_bundle(
     with open_repository(cluster) as repository:
         repository.check_any_store_readable()
         _, bundle = find_recovery_bundle(repository, repository.decryption_keys, snapshot)
+        is_outdated = bool(judge_by_catalogs(cluster, repository.catalogs).outdated)
     _check_cluster_name(bundle, cluster.name)
     trusted = load_trusted_public_keys(cluster) or ""
     cluster_file = recover_cluster_file(bundle, location, new_hosts, PathContext(destination.absolute()), trusted)
@@ -166,6 +178,7 @@ def run_snapshots_bundle(
         problems=_list_problems(content, destination / "cluster.yaml"),
         has_ca_key="ca.key" in bundle.files,
         has_new_hosts=bool(new_hosts),
+        outdated_file=cluster.source if is_outdated and not (location or new_hosts) else None,
     )
     return print_report(report, as_json=as_json)
 

@@ -28,6 +28,7 @@ from tasks.base.config.release import ReleaseSpec
 from tasks.base.config.restore import DrillSettings, MaintenanceSettings
 from tasks.base.config.retries import RetrySettings
 from tasks.base.config.secrets import SecretRef
+from tasks.base.config.setting_history import FileStatus
 from tasks.base.config.snapshots import SnapshotSettings
 
 #: What a command needs from a cluster: members that respond, SSH access to their hosts, or a setup by etcd-flows.
@@ -258,6 +259,10 @@ class Cluster:
     client_login: ClientLogin | None = None  # None if etcd needs no password
     clients: Mapping[str, ClientSettings] | None = None  # by name; None if the users are not managed
     source: Path | None = field(default=None, compare=False)
+    # The digests of the file's settings, which stay as they are when a flow replaces other fields.
+    shared_settings: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)
+    # Whether the file is outdated; it is not, until a flow has read the hosts or the stores and has replaced this.
+    file_status: FileStatus = field(default_factory=FileStatus, compare=False, repr=False)
 
     @property
     def members(self) -> tuple[Host | MemberEndpoint, ...]:

@@ -32,6 +32,7 @@ from tasks.base.config.problems import KeyPath
 from tasks.base.config.restore import DrillSettings, HookSection, MaintenanceSettings, RestoreSection
 from tasks.base.config.retries import RetrySettings
 from tasks.base.config.schedule import expand_hashed_cron
+from tasks.base.config.shared_settings import list_shared_settings
 from tasks.base.config.snapshots import SnapshotSettings
 from tasks.base.config.values import (
     ClusterName,
@@ -188,6 +189,7 @@ class ClusterResolver:
             monitoring=file.monitoring,
             monitoring_host=self._resolve_monitoring_host(file.monitoring) if file.monitoring else None,
             source=source,
+            shared_settings=list_shared_settings(file),
         )
 
     def _list_receivers(self) -> tuple[AlertReceiver, ...]:

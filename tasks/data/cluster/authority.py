@@ -1,11 +1,14 @@
 """The CA and the operator's client certificate, as a run needs them."""
 
 from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 
-from tasks.base.config.cluster import Cluster
+from tasks.base.config.cluster import Cluster, Host
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.progress import emit
+from tasks.data.cluster.facts import certificate_fact_query
 from tasks.data.snapshots.bundle.newer_backups import newer_bundle_errors
 from tasks.data.snapshots.bundle.recovery_bundle import open_intact_bundle
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry
@@ -14,6 +17,8 @@ from tasks.data.snapshots.format.signing import load_or_create_signing_key
 from tasks.data.snapshots.repository import Repository, open_repository, read_repository
 from tasks.errors import EtcdFlowsError, StoreUnavailable
 from tasks.machines.hosts.facts import HostFacts
+from tasks.machines.hosts.gather import read_host_facts
+from tasks.machines.parallel import in_thread, run_on_hosts
 from tasks.machines.pki.authority import (
     CertificateAuthority,
     create_ca,
@@ -27,6 +32,7 @@ from tasks.machines.pki.client import ensure_client_certificate
 from tasks.machines.pki.renewal import decide_cluster_ca, read_host_certificates
 from tasks.machines.pki.writing import WriteCertificates
 from tasks.machines.plans.model import Plan
+from tasks.machines.ssh.shell import open_shell
 
 
 def recover_ca(cluster: Cluster, facts: Mapping[str, HostFacts], store: str = "", owner: Cluster | None = None) -> None:
@@ -58,6 +64,25 @@ def recover_ca(cluster: Cluster, facts: Mapping[str, HostFacts], store: str = ""
             raise
         remedy = Message("; what to do: ", error.remedy) if error.remedy else ""
         emit("warning", Message("the CA could not be recovered from a backup: ", error.message, remedy))
+
+
+def recover_ca_if_missing(cluster: Cluster) -> None:
+    """Like :func:`recover_ca`, for a command that has not read the hosts. Only a CA that they trust is taken."""
+    with suppress(EtcdFlowsError):  # the command reports what it needs of this
+        authority = load_ca_without_key(cluster)
+        if not cluster.supports("setup") or (authority and authority.can_issue):
+            return
+        if cluster.snapshots.stores and find_decryption_keys(cluster.snapshots):
+            facts, _ = run_on_hosts(cluster.hosts, in_thread(partial(_read_certificate_facts, cluster)))
+            fingerprints = find_ca_fingerprints(cluster, facts)
+            if fingerprints and (authority is None or authority.fingerprint in fingerprints):
+                recover_ca(cluster, facts)
+
+
+def _read_certificate_facts(cluster: Cluster, host: Host) -> HostFacts:
+    """Without a task's retries: a host that is down must not delay a backup."""
+    with open_shell(host) as shell:
+        return read_host_facts(shell, certificate_fact_query(cluster, host))
 
 
 def _import_ca_from_bundle(cluster: Cluster, facts: Mapping[str, HostFacts], store: str, owner: Cluster) -> None:

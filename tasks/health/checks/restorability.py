@@ -40,6 +40,9 @@ def bundle_findings(cluster: Cluster, facts: Mapping[str, HostFacts], catalogs: 
         PkiError, InputError: This machine has the CA's key, but can't use it.
         StoreUnavailable: A store does not respond.
     """
+    if not cluster.snapshots.stores:
+        yield from _ca_findings(cluster, facts, (), {})
+        return
     with open_cluster_stores(cluster) as stores:
         for newest in (catalog.newest_backup for catalog in catalogs):
             if newest and (damage := describe_bundle_damage(newest, stores[newest.store])):
@@ -70,21 +73,20 @@ def _ca_findings(
     bundled_id = next(intact_ids, "")
     if bundled_id in newest_ids:
         yield Finding.ok("the CA is in the recovery bundle of the newest backup")
-    elif is_here and cluster.snapshots.encryption.enabled:
+    elif is_here and cluster.snapshots.encryption.enabled and cluster.snapshots.stores:
         places = f"{directory} and in backups up to {bundled_id}" if bundled_id else directory
         text = f"the CA is only in {places}, until the next backup from this machine"
         yield Finding.skipped(text, Command("snapshot-backup", cluster=cluster))
     elif is_here:
-        text = "whether the CA would survive this machine is unknown: only encrypted backups contain it"
+        place = "on this machine and on the hosts" if cluster.pki.ca_key == "hosts" else "on this one machine"
+        text = f"the CA's key exists only {place}, unless you have copied it: only encrypted backups contain it"
         remedy: Wording = f"keep a copy of {directory} outside your data centre, or set snapshots.encryption"
         yield Finding.skipped(text, remedy)
     elif bundled_id:
         text = f"the CA's key is not in {directory}, and only in backups up to {bundled_id}, which will expire"
-        bundle = Command("snapshots bundle", "found", "--snapshot", bundled_id, cluster=cluster)
         remedy = Message(
-            "run ",
-            bundle.in_backticks,
-            ", and copy ca.crt and ca.key from found/state to the machine that takes the backups",
+            "a machine that has the age key takes the CA from there, and stores it again; on such a machine, run: ",
+            Command("snapshot-backup", cluster=cluster),
         )
         yield Finding.warning(text, remedy)
     else:
@@ -98,7 +100,7 @@ def _ca_findings(
 def _hosts_and_catalogs(
     observation: Observation,
 ) -> Iterator[tuple[Cluster, Mapping[str, HostFacts], Sequence[Catalog]]]:
-    if observation.cluster.snapshots.stores:
+    if observation.cluster.snapshots.stores or (observation.cluster.pki.state_dir / "ca.key").exists():
         yield observation.cluster, observation.facts, observation.catalogs
 
 

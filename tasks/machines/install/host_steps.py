@@ -5,7 +5,6 @@ The steps of a host, in order: ``account`` (system user), then release and certi
 """
 
 from collections.abc import Mapping
-from dataclasses import replace
 
 from tasks.base.config.cluster import Cluster, Host
 from tasks.base.config.yaml_reader import format_yaml_value
@@ -14,6 +13,7 @@ from tasks.machines.etcd.members import with_running_settings
 from tasks.machines.hosts.adoption_record import previous_setup_path
 from tasks.machines.hosts.env_file import diff_env_files, parse_env_file, render_env_file
 from tasks.machines.hosts.facts import FileFact, HostFacts, ServiceFact
+from tasks.machines.hosts.history_file import history_file_path
 from tasks.machines.hosts.kinds import get_host_kind
 from tasks.machines.hosts.kinds.base import DirectorySpec
 from tasks.machines.hosts.systemd_units import effective_unit_lines, starts_member_alike
@@ -21,11 +21,6 @@ from tasks.machines.install.actions import EnsureSystemUser, StartMember, WaitUn
 from tasks.machines.install.binaries import exec_permission_errors, with_member_version
 from tasks.machines.install.config import member_config_paths, render_config_files
 from tasks.machines.install.identity import choose_second_cluster_prefix, same_machine_errors
-from tasks.machines.install.replaced_settings import (
-    describe_reverted_settings,
-    render_replaced_settings,
-    replaced_settings_path,
-)
 from tasks.machines.install.static_pod_checks import static_pod_errors
 from tasks.machines.install.unmanaged import (
     is_setting_true,
@@ -45,7 +40,7 @@ def config_fact_paths(host: Host) -> tuple[frozenset[str], frozenset[str]]:
     """Return the paths that planning needs facts about: those without their content, and those with it."""
     contents = {
         *member_config_paths(host),
-        replaced_settings_path(host),
+        history_file_path(host),
         drained_marker_path(host),
         pending_hooks_path(host),
         unstored_data_path(host),
@@ -201,19 +196,7 @@ def plan_write_config(cluster: Cluster, host: Host, facts: HostFacts, *, replace
         else ()
     )
     reason = reason or "a directory is missing, or etcd's user can't read it"
-    if record := render_replaced_settings(host, facts, changed_files):
-        changed_files = (record, *changed_files)  # first: afterwards, nothing shows the previous values
     return Step(host.name, "config", summary, WriteConfig(missing_dirs, changed_files), reason, changes)
-
-
-def describe_outdated_file(cluster: Cluster, facts: Mapping[str, HostFacts], *, replaces_data: bool = False) -> str:
-    """Say which of the cluster file's settings any of these hosts has left behind; empty if there are none.
-
-    For ``replaces_data``, see :func:`plan_write_config`.
-    """
-    hosts = cluster.with_only_hosts(facts).hosts
-    steps = (plan_write_config(cluster, host, facts[host.name], replaces_data=replaces_data) for host in hosts)
-    return describe_reverted_settings(cluster, facts, steps)
 
 
 def desired_config_files(cluster: Cluster, host: Host, facts: HostFacts) -> tuple[FileWrite, ...]:
@@ -463,6 +446,4 @@ def plan_config_rollback(cluster: Cluster, host: Host, facts: HostFacts) -> Step
         if path == paths.env_file and running and parse_env_file(content.decode()) != running:
             content = render_env_file(sorted(running.items())).encode()
         files.append(FileWrite(path, content, mode, kind.file_owner, group))
-    if record := render_replaced_settings(host, facts, desired_config_files(cluster, host, facts)):
-        files.append(replace(record, content=facts.file(record.path).content or b""))
     return Step(host.name, "undo", "restore the previous settings", WriteConfig((), tuple(files)))

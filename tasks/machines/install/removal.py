@@ -11,13 +11,13 @@ from dataclasses import dataclass
 from tasks.base.config.cluster import Cluster, Host
 from tasks.base.output.units import plural
 from tasks.machines.hosts.facts import HostFacts
+from tasks.machines.hosts.history_file import history_file_path
 from tasks.machines.hosts.kinds import get_host_kind
 from tasks.machines.hosts.kinds.own_setup import MANAGED_FILE_HEADER
 from tasks.machines.install.binaries import install_receipt_path, version_dir
 from tasks.machines.install.config import member_config_paths
 from tasks.machines.install.data_dirs import change_data_script, mark_data_dirs_replaced_script
 from tasks.machines.install.host_steps import drained_marker_path, pending_hooks_path, unstored_data_path
-from tasks.machines.install.replaced_settings import replaced_settings_path
 from tasks.machines.plans.model import PlainAction, RunContext, Step
 from tasks.machines.releases.etcd_versions import ETCD_BINARIES
 from tasks.machines.ssh.scripts import remove_files_script, require_root_paths_script
@@ -97,7 +97,7 @@ def plan_uninstall_member(
     if facts.file(receipt).present:
         managed_paths += [*(f"{host.paths.install_dir}/{name}" for name in ETCD_BINARIES), host.paths.checksums_file]
     managed_paths += [receipt, drained_marker_path(host), pending_hooks_path(host), unstored_data_path(host)]
-    managed_paths += [replaced_settings_path(host), *certificates]
+    managed_paths += [history_file_path(host), *certificates]
     files = tuple(path for path in managed_paths if facts.file(path).present)
     if facts.state:
         files += (host.paths.state_file,)

@@ -6,6 +6,7 @@ matter here: its signed manifest identifies the bundle, and the most recent clus
 """
 
 from collections.abc import Sequence
+from dataclasses import replace
 from datetime import UTC, datetime
 
 from tasks.base.messages import Message, Options
@@ -14,6 +15,7 @@ from tasks.data.snapshots.backup_age import is_future_dated
 from tasks.data.snapshots.bundle.newer_backups import newer_bundle_errors
 from tasks.data.snapshots.bundle.recovery_bundle import (
     MAX_BUNDLE_BYTES,
+    OUTDATED_CLUSTER_FILE,
     RecoveryBundle,
     open_recovery_bundle,
     recovery_bundle_key,
@@ -61,6 +63,25 @@ def find_recovery_bundle(
         selected = _select_newest_backup(repository, entries)
     else:
         selected = find_named_snapshot(repository.catalogs, selector, damaged=True)
+    copy, bundle = _open_bundle(repository, keys, selected, entries)
+    if "cluster.yaml" in bundle.files or OUTDATED_CLUSTER_FILE not in bundle.files:
+        return copy, bundle
+    # Its CA and its keys of Kubernetes are still the newest ones.
+    files, outdated = dict(bundle.files), f"{selected.id} was taken with an outdated cluster file"
+    earlier = [entry for entry in entries if entry.taken_at <= selected.taken_at and entry.manifest.has_bundle]
+    current = next((entry for entry in earlier if not entry.manifest.has_outdated_file), None)
+    if current and selector == "latest":
+        emit("warning", f"{outdated}, so the cluster file is that of {current.id}")
+        files["cluster.yaml"] = _open_bundle(repository, keys, current, entries)[1].files.get("cluster.yaml", b"")
+    else:
+        emit("warning", f"{outdated}: review it before you use it")
+        files["cluster.yaml"] = files.pop(OUTDATED_CLUSTER_FILE)
+    return copy, replace(bundle, files=files)
+
+
+def _open_bundle(
+    repository: Repository, keys: DecryptionKeys | None, selected: CatalogEntry, entries: Sequence[CatalogEntry]
+) -> tuple[CatalogEntry, RecoveryBundle]:
     errors = list[EtcdFlowsError]()
     for copy in (entry for entry in entries if entry.id == selected.id and entry.manifest.has_bundle):
         try:

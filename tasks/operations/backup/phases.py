@@ -54,7 +54,7 @@ class Backup:
         stores: The stores, by name.
         sources: The members to read from, best first.
         kind, reason, requested_by, is_confirmed: The values of these fields in the manifest.
-        allows_retired_keys: See :class:`~tasks.data.snapshots.capture.upload.BackupRequest`.
+        accept: The words of ``--accept``.
 
     Attributes:
         lock: Released as soon as one store has the snapshot. None if no host is locked.
@@ -72,7 +72,7 @@ class Backup:
     reason: str = ""
     requested_by: str = ""
     is_confirmed: bool = False
-    allows_retired_keys: bool = False
+    accept: tuple[str, ...] = ()
 
     lock: ClusterLock | None = field(default=None, init=False)
     timeline: Timeline | None = field(default=None, init=False)
@@ -280,7 +280,7 @@ def _capture(backup: Backup, uploads: UploadResults, _context: RunContext) -> No
             backup.lock.release()  # other stores may take hours longer
 
     request = build_backup_request(backup.cluster, backup.timeline, backup.kind, backup.reason, backup.requested_by)
-    request = replace(request, is_confirmed=backup.is_confirmed, allows_retired_keys=backup.allows_retired_keys)
+    request = replace(request, is_confirmed=backup.is_confirmed, accept=backup.accept)
     backup.snapshot = capture_to_stores(request, backup.stores, backup.sources, backup.open_capture, on_stored)
     uploads.record(backup.snapshot)
 
@@ -360,9 +360,10 @@ def plan_retention_review(backup: Backup) -> ClusterPhase:
             backup.cluster, backup.stores_with_snapshot, is_manual=is_manual, known_catalogs=backup.comparison.catalogs
         )
 
-    settings = backup.cluster.snapshots
+    settings, is_outdated = backup.cluster.snapshots, bool(backup.cluster.file_status.outdated)
     steps = tuple(
-        Step(name, "review", _describe_retention(settings.get_store_retention(name))) for name in backup.stores
+        Step(name, "review", "keep all" if is_outdated else _describe_retention(settings.get_store_retention(name)))
+        for name in backup.stores
     )
     return ClusterPhase("review-retention", "decide which snapshots to keep", steps, review, reports_steps=True)
 
@@ -385,7 +386,7 @@ def _describe_retention(retention: RetentionSettings) -> str:
 def plan_snapshot_pruning(backup: Backup) -> StorePhase:
     """Remove what the review has selected from each store. A store that lacks the new snapshot keeps all old ones."""
     summary = "remove the other snapshots, unless scheduled backups do that"
-    steps = tuple(Step(name, "prune", summary) for name in backup.stores)
+    steps = tuple(Step(name, "prune", summary) for name in backup.stores if not backup.cluster.file_status.outdated)
     return StorePhase("prune-store", "remove old snapshots", steps, partial(_prune, backup))
 
 

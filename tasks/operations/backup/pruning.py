@@ -4,7 +4,7 @@ The rules and the plan are in :mod:`tasks.data.copies.retention` and :mod:`tasks
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from textwrap import shorten
@@ -20,12 +20,14 @@ from tasks.base.untrusted_input import translate_parse_errors
 from tasks.data.cluster.facts import read_recorded_timelines
 from tasks.data.copies.mass_removal import keep_all_but_named
 from tasks.data.copies.retention_rules import RetentionDecision
+from tasks.data.snapshots.bundle.current_file import advise_on_outdated_file, judge_by_catalogs, judge_cluster_file
 from tasks.data.snapshots.capture.withheld_uploads import list_withheld_stores
 from tasks.data.snapshots.catalog import Catalog, note_missing_keys, read_catalog
 from tasks.data.snapshots.format.signing import load_trusted_public_keys
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.phase import apply_store_plan, is_transient_store_error
 from tasks.errors import EtcdFlowsError, InputError, Refused, raise_if_errors
+from tasks.machines.hosts.history_file import read_host_histories
 from tasks.machines.parallel import ParallelResults, collect_results, in_thread, run_on_hosts
 from tasks.machines.plans.model import Plan
 from tasks.machines.plans.render import publish_plan
@@ -85,8 +87,8 @@ def review_stores(
 
     Args:
         named_ids: Snapshots to remove although no rule removes them.
-        is_manual: Whether this follows anything else than a scheduled backup, perhaps with an old cluster file. If
-            there are scheduled backups, only those remove snapshots.
+        is_manual: Whether this follows anything else than a scheduled backup. If there are scheduled backups, only
+            those remove snapshots.
         allows_mass_removal: Whether the operator has accepted that most of a store is removed.
         known_catalogs: Those that this run has just read. They are enough to find that there is nothing to remove.
 
@@ -96,6 +98,9 @@ def review_stores(
     clocks, clock_errors = _read_host_clocks(cluster.hosts)
     now = choose_retention_time(datetime.now(UTC), clocks.values())
     hosts = [host for host in cluster.hosts if host.name not in clock_errors]
+    if not cluster.file_status.history.lines:
+        histories = read_host_histories(cluster, (host for host in cluster.hosts if host.name in clocks))
+        cluster = replace(cluster, file_status=judge_cluster_file(cluster, *histories))
     read_timelines = partial(read_recorded_timelines, cluster, hosts)
     decide = partial(_review_catalogs, cluster, stores, now, named_ids, allows_mass_removal=allows_mass_removal)
     catalogs, errors = _read_catalogs(cluster, stores, known_catalogs, use_cache=not named_ids)
@@ -112,6 +117,10 @@ def review_stores(
     paused = list_withheld_stores(cluster, (review.catalog for review in store_reviews))
     for name in paused.keys() & {review.store for review in store_reviews}:
         emit("warning", Message(f"{name}: retention is paused: ", paused[name].message))
+    read_catalogs = [review.catalog for review in store_reviews]
+    if (status := judge_by_catalogs(cluster, read_catalogs)).outdated:
+        remedy = advise_on_outdated_file(cluster, status, read_catalogs)
+        emit("warning", Message(f"retention is paused, since {status.describe()}; ", remedy))
     for name, error in errors.items():
         emit("warning", Message(f"{name}: ", error.message))
 
@@ -174,7 +183,9 @@ def _review_catalogs(
     )
     errors = {**read_errors, **review_errors}
     raise_if_errors([error for error in errors.values() if isinstance(error, (Refused, InputError))])
-    for name in list_withheld_stores(cluster, catalogs.values()).keys() & reviews_by_store.keys():
+    is_outdated = bool(judge_by_catalogs(cluster, catalogs.values()).outdated)
+    paused = catalogs.keys() if is_outdated else list_withheld_stores(cluster, catalogs.values()).keys()
+    for name in paused & reviews_by_store.keys():
         decisions = keep_all_but_named(reviews_by_store[name].decisions, ids_to_remove[name])
         reviews_by_store[name] = RetentionReview(catalogs[name], decisions, {}, now)
     return tuple(reviews_by_store.values()), errors

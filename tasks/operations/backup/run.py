@@ -3,6 +3,7 @@
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 from types import TracebackType
 from typing import NamedTuple, Self
@@ -25,11 +26,13 @@ from tasks.base.run import current_run, is_mistake_in_form, task
 from tasks.data.cluster.facts import read_current_timeline
 from tasks.data.cluster.locking import capture_lock
 from tasks.data.cluster.needs import check_any_store_writable, check_snapshot_keys
+from tasks.data.snapshots.bundle.current_file import judge_cluster_file
 from tasks.data.snapshots.capture.withheld_uploads import check_any_store_gets_data
 from tasks.data.snapshots.format.signing import check_signing_secret
 from tasks.errors import EtcdFlowsError, InputError, LockHeld, join_remedies
 from tasks.machines.etcd.connect import ReachableMembers, find_reachable_members
 from tasks.machines.etcd.ranking import find_members_with_other_writes
+from tasks.machines.hosts.history_file import read_host_histories
 from tasks.operations.backup.phases import Backup
 from tasks.operations.monitoring.flow_metrics import run_result_metrics
 from tasks.operations.monitoring.publishing import publish_metrics
@@ -54,7 +57,7 @@ def check_backup_needs(cluster: Cluster) -> None:
 
 @contextmanager
 def backup_lock(backup: Backup) -> Iterator[None]:
-    """Keep other backups and restores from running, and set the backup's ``lock`` and ``timeline``.
+    """Keep other backups and restores from running, and give the backup its ``lock``, and what the hosts know.
 
     The capture releases the lock on the hosts as soon as one store has the snapshot. A second lock, on this machine,
     lasts until the block ends. A backup also runs if either can't be acquired, as long as no other run holds it.
@@ -68,6 +71,8 @@ def backup_lock(backup: Backup) -> Iterator[None]:
         silent_names = backup.sources.silent_names
         backup.lock = locks.enter_context(capture_lock(backup.cluster, "snapshot-backup", silent_names))
         backup.timeline = _read_timeline(backup.cluster, backup.lock, silent_names)
+        histories = read_host_histories(backup.cluster, backup.lock.hosts if backup.lock else ())
+        backup.cluster = replace(backup.cluster, file_status=judge_cluster_file(backup.cluster, *histories))
         yield
 
 

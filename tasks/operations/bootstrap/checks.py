@@ -3,6 +3,7 @@
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 
+from tasks.base.config.setting_history import MEMBER_SECTIONS
 from tasks.base.findings import Finding
 from tasks.base.messages import Command, Message, Options
 from tasks.base.overrides import Override
@@ -15,13 +16,13 @@ from tasks.data.cluster.inspect import check_not_running_elsewhere, refresh_stat
 from tasks.data.cluster.state import ClusterState
 from tasks.data.kubernetes.api_server import find_failing_api_servers
 from tasks.data.kubernetes.certificates import find_outdated_control_planes
+from tasks.data.snapshots.bundle.current_file import advise_on_outdated_file
 from tasks.errors import EtcdFlowsError, HealthCheckFailed, MultipleErrors, Refused
 from tasks.health.advice.diagnoses import diagnose
 from tasks.health.advice.evidence import Evidence
 from tasks.health.advice.live import diagnose_cluster, find_lock_owner
 from tasks.health.advice.newest_backup import find_newest_backup
 from tasks.health.preflight import check_preflight_passed, log_preflight_findings, run_preflight_checks
-from tasks.machines.install.replaced_settings import describe_reverted_settings
 from tasks.machines.pki.authority import load_ca_without_key
 from tasks.machines.plans.model import Plan
 from tasks.machines.timelines import rules
@@ -160,9 +161,9 @@ def check_metrics_are_safe(state: ClusterState) -> None:
 def list_risks(state: ClusterState, plan: Plan, users: UserPlan) -> list[Refused]:
     """Return the reasons to refuse a plan that is not confirmed."""
     risks, confirm = list[Refused](), Options("--confirm", state.cluster.name)
-    if reverted := describe_reverted_settings(state.cluster, state.facts, plan.steps):
-        remedy = Message("get the current cluster file; or, to revert to these settings, run again with ", confirm)
-        risks.append(Refused(reverted, remedy=remedy))
+    status = state.cluster.file_status
+    if not plan.empty and status.is_outdated_in(*MEMBER_SECTIONS):
+        risks.append(Refused(status.describe(), remedy=advise_on_outdated_file(state.cluster, status)))
     if users.lockouts:
         steps = "; ".join(step.summary for step in users.lockouts)
         remedy = Message("see who is affected (", Options("--plan"), "), then run again with ", confirm)

@@ -321,9 +321,8 @@ def list_join_notes(join: MemberJoin) -> list[str]:
         notes.append("its data differs from that of the majority, so it may have writes that the others lack")
     if join.is_learner_running:
         return notes
-    # The other hosts count, too: a new or reinstalled one has no record.
-    if outdated := host_steps.describe_outdated_file(join.state.cluster, join.state.facts, replaces_data=True):
-        notes.insert(0, f"{outdated}. {name} gets the file's settings, and the others keep theirs")
+    if outdated := join.state.cluster.file_status.describe():
+        notes.insert(0, f"{outdated}. Of these, {name} gets the values that the members have")
     if join.entry is None:
         notes.append(format_fault_tolerance(voter_count, voter_count + 1))
     elif not join.entry.learner:

@@ -6,11 +6,13 @@ were made by hand are the snapshot's.
 """
 
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from functools import cache, partial
 from typing import NamedTuple
 
 from tasks.base.config.secrets import Secret
 from tasks.base.messages import Command, Message, Wording
+from tasks.data.clients.current_clients import keep_current_clients
 from tasks.data.clients.declared_users import UserChanges, diff_users
 from tasks.data.clients.issued_certificates import read_issued_certificates
 from tasks.data.clients.stored_users import encode_auth_buckets, read_stored_setup
@@ -35,9 +37,12 @@ def plan_restored_users(
     state: ClusterState, source: RestoreSource, previous_auth: PreviousAuth | None
 ) -> RestoredUsers:
     """Compare the data with ``clients``; without that section, or without a difference, no bucket is replaced."""
-    cluster, contents = state.cluster, source.contents
-    if cluster.clients is None:
+    if state.cluster.clients is None and not state.cluster.file_status.is_outdated_in("clients"):
         return RestoredUsers({}, ())
+    with BoltFile(source.database.path) as file:
+        current = read_stored_setup(file)
+    cluster, contents = keep_current_clients(state.cluster, current), source.contents
+    state = replace(state, cluster=cluster)
     stored_hashes = dict(contents.password_users)
     read_previous = cache(partial(read_previous_users, state, source, previous_auth))
 
@@ -46,8 +51,6 @@ def plan_restored_users(
             return "none"
         return "same" if password and has_password(contents, user, password) else "other"
 
-    with BoltFile(source.database.path) as file:
-        current = read_stored_setup(file)
     changes = diff_users(cluster, state.facts, current, match_password, lambda: read_previous().roles)
 
     replaced_names = changes.wrong_passwords.keys() | changes.passwords.errors.keys()

@@ -3,7 +3,6 @@
 from tasks.base.output.blocks import LabelledLines
 from tasks.base.output.units import format_age, format_time, plural
 from tasks.data.cluster.state import ClusterState
-from tasks.machines.install.host_steps import describe_outdated_file
 from tasks.machines.plans.model import PlanSummary
 from tasks.operations.restore.loss_text import describe_loss
 from tasks.operations.restore.model import Restore
@@ -23,8 +22,8 @@ def summarize_restore(restore: Restore) -> PlanSummary:
     lines.append(("outage", _describe_outage(restore)))
     if restore.replaces_ca:
         lines.append(("clients", "ALL need new certificates, since a new CA is created; see the note"))
-    if outdated := describe_outdated_file(restore.cluster, restore.state.facts, replaces_data=True):
-        lines.append(("settings", f"{outdated}. To keep the present ones, restore with the current file"))
+    if outdated := restore.cluster.file_status.describe():
+        lines.append(("settings", f"{outdated}. Hosts that have settings keep them, and no ended access returns"))
     verb = "Create" if request.creates_cluster else "Restore"
     headline = f"{verb} {restore.cluster.name} from {source.name}"
     return PlanSummary(headline, LabelledLines(tuple(lines)), tuple(list_restore_details(restore)))

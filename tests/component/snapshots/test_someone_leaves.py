@@ -208,7 +208,7 @@ def test_the_advice_ends_all_warnings_about_added_objects_although_the_bucket_lo
     ops = team.ops
     ops.set_snapshot_settings(stores=yaml.safe_load(ops.file.read_text())["snapshots"]["stores"][1:])
     ops.run("snapshots undelete prod-a")
-    ops.run("snapshot-backup prod-a")
+    ops.run("snapshot-backup prod-a --accept earlier-settings")
     record_one_change(team, ops, team.bucket)
     for folder in ("manifests/", "marks/", "changes/"):
         # An imitation of the mark that two backups are equal could only be good news, and causes no warning.

@@ -1,137 +1,186 @@
-"""An outdated cluster file does not undo changes of the settings without a confirmation, or a plan that names them."""
+"""Whichever setting has changed since, a plan with the earlier cluster file deletes, grants and reverts nothing."""
 
+import re
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from importlib import import_module
+from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from flows.bootstrap_cluster import confirm_risks
 from flows.declarations.clusters import BootstrapCluster
-from flows.disaster_restore import plan_restore
-from flows.upgrade_cluster import plan_upgrade
-from tasks.base.output.plain import format_plain
+from flows.runtime import outdated_file
+from flows.runtime.cluster_flow import get_direct_flow
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.setting_history import RECIPIENTS, SettingHistory
+from tasks.base.config.snapshots import RetentionSettings
+from tasks.base.run import Run
+from tasks.data.clients.current_clients import keep_current_clients
+from tasks.data.clients.declared_users import diff_users
 from tasks.data.cluster.state import ClusterState
+from tasks.data.snapshots.bundle.current_file import judge_cluster_file
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import Refused
-from tasks.machines.install.host_steps import plan_config_rollback
-from tasks.machines.install.replaced_settings import replaced_settings_path
-from tasks.machines.plans.model import Plan
-from tasks.machines.plans.render import render_plan_opening
-from tests.support.hosts.simulation import SimulatedHosts
-from tests.support.members.bootstrap_plans import apply_bootstrap, new_hosts
-from tests.support.members.join_plans import plan_join_of
-from tests.support.members.member_facts import make_cluster_state
-from tests.support.members.versions import make_state_with_versions
-from tests.support.restore.restores import make_restore, make_state
+from tasks.machines.etcd.users import AuthSetup
+from tasks.machines.hosts.env_file import parse_env_file
+from tasks.machines.hosts.history_file import history_file_path
+from tasks.machines.install.config import render_config_files
+from tasks.machines.parallel import ParallelResults
+from tasks.machines.plans.model import Plan, Step, make_plan
+from tasks.machines.plans.phases import host_phase
+from tasks.operations.backup import pruning
+from tests.support.config.schema_edits import SETTINGS, make_two_files
+from tests.support.hosts.simulation import SimulatedHosts, bare_host_facts
+from tests.support.members.bootstrap_plans import new_hosts
+from tests.support.snapshots.store_builder import TRUSTED, add_stored_snapshot
 
 __all__ = ["new_hosts"]
+pytestmark = pytest.mark.slow
 
-Settings = dict[str, Any]
-LARGER: Settings = {"quota": 10 << 30}
-
-
-class Team:
-    """Bootstrapped hosts, and people with different versions of their cluster file."""
-
-    def __init__(self, hosts: SimulatedHosts) -> None:
-        self.hosts, self.first_file = hosts, hosts.cluster
-        apply_bootstrap(hosts)
-
-    def plan(self, settings: Settings, **options: Any) -> Plan:
-        self.hosts.cluster = replace(self.first_file, etcd=self.first_file.etcd.replace(**settings))
-        return confirm_risks(self.hosts.inspect(), self.hosts.plan(), BootstrapCluster(**options))
-
-    def apply(self, settings: Settings, **options: Any) -> None:
-        for step in self.plan(settings, **options).steps:
-            self.hosts.apply_step(step)
-
-
-@pytest.fixture
-def team(new_hosts: Callable[..., SimulatedHosts]) -> Team:
-    return Team(new_hosts())
-
-
-@pytest.mark.parametrize(
-    ("applied", "outdated", "named"),
-    [
-        ([LARGER], {}, f"ETCD_QUOTA_BACKEND_BYTES: {10 << 30} -> "),
-        ([LARGER], {"log_level": "debug"}, "ETCD_QUOTA_BACKEND_BYTES"),  # edited since
-        ([LARGER, {"quota": 12 << 30}, {"quota": 14 << 30}], LARGER, f"{14 << 30} -> {10 << 30}"),
-        ([LARGER, LARGER | {"log_level": "warn"}], LARGER, "(ETCD_LOG_LEVEL: warn -> info)"),
-        ([{"extra": {"ETCD_MAX_TXN_OPS": "256"}}], {}, "ETCD_MAX_TXN_OPS: 256 -> not set"),
-        ([{"memory_low": "1G"}], {}, "MemoryLow: 1G -> "),
-    ],
+#: What belongs to one machine; what the members report; and the name, by which the stores are found.
+NOT_COMPARED = re.compile(
+    r"""(.*\.)?(ssh|release|retries|client_certificate|client_login)\..*
+    |.*\.(directory|state_dir|textfile_directory|textfile_target|rules|ca|connection)
+    |endpoints|.*\.(s3|azure)\.(endpoint|region|style|profile|\w+_token|(access|secret|account)_key)
+    |pki\.(shared|passphrase)|snapshots\.(encryption\.(identity|copied_keys)|signing\.private_key)
+    |etcd\.(version|existing|client_scheme|peer_scheme|start_timeout)|hosts\.name|name""",
+    re.VERBOSE,
 )
-def test_earlier_settings_need_a_confirmation(
-    team: Team, applied: list[Settings], outdated: Settings, named: str
+#: A restore finds the members by these, so it can't take them from the members.
+LOCATIONS = re.compile(r"hosts\.((peer_)?(listen_)?address|service|prefix|data_dir)|etcd\.\w+_dir")
+NO_OPTIONS: dict[str, Any] = {}
+#: These flows give the members a part of the file's settings, with these options.
+FLOWS: dict[str, tuple[dict[str, Any], tuple[str, ...]]] = {
+    "upgrade_cluster": ({}, ("hosts", "etcd", "monitoring")),
+    "enable_monitoring": ({}, ("hosts", "etcd", "pki", "monitoring", "receivers")),
+    "renew_certificates": ({}, ("hosts", "pki")),
+    "rotate_ca": ({"stage": "issue"}, ("hosts", "pki")),
+}
+
+
+def record(*clusters: Cluster) -> SettingHistory:
+    """The history after backups with these files, each of which was confirmed."""
+    history = SettingHistory()
+    for cluster in clusters:
+        history = judge_cluster_file(cluster, history).record([""])
+    return history
+
+
+@pytest.fixture(params=[name for name in SETTINGS if not NOT_COMPARED.fullmatch(name)])
+def setting(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
+
+
+def list_file_pairs(setting: str) -> list[tuple[Cluster, Cluster]]:
+    """The earlier and the current file: the setting was added, and it was removed."""
+    first, second = (cluster.with_version("3.6.16") for cluster in make_two_files(setting))
+    return [(first, second), (second, first)]
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory: pytest.TempPathFactory) -> DirectoryStore:
+    store, now = DirectoryStore("local", tmp_path_factory.mktemp("store"), "prod-a"), datetime.now(UTC)
+    for number in range(4):
+        add_stored_snapshot(store, now - timedelta(hours=9 - number), level="opened")
+    return store
+
+
+def plan_retention(cluster: Cluster, history: SettingHistory, store: DirectoryStore, state_dir: Path) -> Plan:
+    """Of four snapshots, the rules keep three."""
+    retention = RetentionSettings(last=3, hourly=0, daily=0, weekly=0, monthly=0)
+    signing = cluster.snapshots.signing.replace(trusted_keys=(TRUSTED,))
+    snapshots = cluster.snapshots.model_copy(update={"retention": retention, "signing": signing})
+    cluster = replace(cluster, snapshots=snapshots, pki=cluster.pki.replace(state_dir=state_dir))
+    cluster = replace(cluster, file_status=judge_cluster_file(cluster, history))
+    with Run():
+        return pruning.review_stores(cluster, {"local": store}).plan
+
+
+def test_retention_deletes_nothing(
+    setting: str, store: DirectoryStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for settings in applied:
-        team.apply(settings)
+    monkeypatch.setattr(pruning, "_read_host_clocks", lambda _hosts: ParallelResults({}, {}))
+    monkeypatch.setattr(pruning, "read_recorded_timelines", lambda _cluster, _hosts: [])
+    for earlier, current in list_file_pairs(setting):
+        assert not plan_retention(earlier, record(earlier, current), store, tmp_path).steps
+    if not setting.endswith("recipients"):  # the stored snapshots are not encrypted
+        assert plan_retention(current, record(earlier, current), store, tmp_path).steps
+
+
+def observe_with_earlier_file(earlier: Cluster, current: Cluster, hosts: SimulatedHosts) -> ClusterState:
+    """The hosts have the files of the current cluster file, and the history."""
+    hosts.cluster, lines = earlier, "\n".join(record(earlier, current).lines).encode()
+    hosts.facts = {host.name: bare_host_facts(earlier, host) for host in earlier.hosts}
+    for host in earlier.hosts:
+        hosts.put(host, history_file_path(host), lines, 0o600)
+        for file in render_config_files(current, current.host(host.name)):
+            hosts.put(host, file.path, file.content, file.mode, file.owner, file.group)
+    return hosts.inspect()
+
+
+def list_member_settings(cluster: Cluster) -> list[dict[str, str]]:
+    files = [file for host in cluster.hosts for file in render_config_files(cluster, host)]
+    return [{"ETCD_METRICS": "basic"} | parse_env_file(file.content.decode()) for file in files]
+
+
+def compute_access(cluster: Cluster, stored: AuthSetup) -> AuthSetup:
+    return stored if cluster.clients is None else diff_users(cluster, {}, stored, lambda *_: "none").target
+
+
+def test_flows_refuse_the_setting_or_keep_the_current_value(
+    setting: str, new_hosts: Callable[..., SimulatedHosts], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(outdated_file, "open_cluster_stores", lambda *_: nullcontext({}))  # those of the examples
+    section = "receivers" if setting.startswith("monitoring.receivers") else setting.partition(".")[0]
+    for earlier, current in list_file_pairs(setting):
+        state = observe_with_earlier_file(earlier, current, new_hosts())
+        if setting == RECIPIENTS:  # only the stores have them
+            state = replace(state, cluster=outdated_file.add_file_status(earlier, [record(earlier, current)]))
+        state = outdated_file.judge_file(state)
+        assert state.cluster.file_status.is_outdated_in(section)
+
+        # Restores, replace-member and add-member.
+        kept = outdated_file.keep_current_settings(state).cluster
+        if not LOCATIONS.fullmatch(setting):
+            assert list_member_settings(kept) == list_member_settings(current)
+        assert set(kept.pki.extra_sans) <= set(current.pki.extra_sans)
+        assert kept.pki.ca_key in ("operator", current.pki.ca_key)
+        earlier_access = compute_access(earlier, AuthSetup())
+        access = compute_access(current, earlier_access)
+        assert compute_access(keep_current_clients(kept, access), access) == access
+
+        changes_members = list_member_settings(earlier) != list_member_settings(current)
+        if changes_members or section in ("clients", "pki"):
+            plan = make_plan("bootstrap-cluster", "prod-a", [host_phase("a", "a", [Step("etcd-01", "any", "any")])])
+            with pytest.raises(Refused, match="the cluster file is outdated"):
+                confirm_risks(state, plan, BootstrapCluster(**NO_OPTIONS))
+        for name, (options, sections) in FLOWS.items():
+            if section in sections:
+                assert "the cluster file is outdated" in plan_flow(name, state, options, monkeypatch)
+        assert not changes_members or all(
+            section in FLOWS[name][1] for name in ("upgrade_cluster", "enable_monitoring")
+        )
+
+
+def plan_flow(name: str, state: ClusterState, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> str:
+    """Run a flow with --plan on hosts in this state, and return its refusal."""
+    module = import_module(f"flows.{name}")
+    monkeypatch.setattr(module, "inspect_cluster", lambda _cluster: state)
+    for unrelated in ("check_target_version_set", "read_monitoring_inputs"):
+        monkeypatch.setattr(module, unrelated, lambda _cluster: None, raising=False)
+    monkeypatch.setattr(module, "monitoring_host", lambda _cluster: SimpleNamespace(host=None), raising=False)
+    flow = get_direct_flow(getattr(module, name))
     with pytest.raises(Refused) as refusal:
-        team.plan(outdated)
-    assert named in refusal.value.message
-    with pytest.raises(Refused, match="the confirmation is 'prod-b'"):
-        team.plan(outdated, confirm="prod-b")
-    assert any(named in str(note) for note in team.plan(outdated, plan_only=True).notes)
-
-    team.apply(outdated, confirm="prod-a")
-    assert team.plan(outdated).empty
-    with pytest.raises(Refused, match="may be outdated"):
-        team.plan(applied[-1])
+        flow.function(state.cluster, flow.options_class(plan_only=True, **options))
+    return str(refusal.value.message)
 
 
-def test_an_interrupted_change_is_resumed_but_not_undone(team: Team) -> None:
-    team.hosts.apply_step(next(step for step in team.plan(LARGER).steps if step.name == "config"))
-    with pytest.raises(Refused, match="may be outdated"):
-        team.plan({})
-    team.apply(LARGER)
-    assert team.plan(LARGER).empty
-
-
-def test_edits_on_a_host_are_corrected_unasked_also_after_a_change_was_rolled_back(team: Team) -> None:
-    hosts = team.hosts
-    write = next(step for step in team.plan(LARGER).steps if step.name == "config")
-    host = hosts.cluster.host(write.host)
-    rollback = plan_config_rollback(hosts.cluster, host, hosts.facts[host.name])
-    hosts.apply_step(write)
-    hosts.apply_step(rollback)
-    for _ in range(2):
-        file = hosts.facts[host.name].file(host.paths.env_file)
-        edited = f"{file.text}ETCD_QUOTA_BACKEND_BYTES=1\nETCD_MAX_TXN_OPS=1\n"
-        hosts.put(host, file.path, edited.encode(), file.mode, file.owner, file.group)
-        team.apply({})
-        assert hosts.facts[host.name].file(file.path).content == file.content
-
-
-def with_larger_quota(team: Team, state: ClusterState, *, is_file_current: bool) -> ClusterState:
-    """Give the hosts that have etcd the settings and the record that they get when the team raises the quota."""
-    team.apply(LARGER)
-    facts = dict(state.facts)
-    for host in state.cluster.with_only_hosts(facts).hosts:
-        if facts[host.name].etcd_version:
-            paths = (host.paths.env_file, replaced_settings_path(host))
-            files = {path: team.hosts.facts[host.name].file(path) for path in paths}
-            facts[host.name] = replace(facts[host.name], files={**facts[host.name].files, **files})
-    etcd = state.cluster.etcd.replace(**LARGER) if is_file_current else state.cluster.etcd
-    return replace(state, cluster=replace(state.cluster, etcd=etcd), facts=facts)
-
-
-@pytest.mark.parametrize("is_file_current", [False, True])
-@pytest.mark.parametrize(
-    ("state", "plan"),
-    [
-        (make_state("runs", "runs", "runs"), lambda state: plan_restore(make_restore(state))),
-        (make_state("emptied", "emptied", "off"), lambda state: plan_restore(make_restore(state))),
-        (make_cluster_state("runs", "runs", "emptied"), lambda state: plan_join_of(state, "etcd-03")),
-        (make_cluster_state("runs", "runs", "new"), lambda state: plan_join_of(state, "etcd-03")),
-        (make_state_with_versions("3.7.4", "3.6.17", "3.6.17", "3.6.17"), plan_upgrade),
-    ],
-    ids=["restore", "restore with a lost host", "replacement", "replacement of a reinstalled host", "upgrade"],
-)
-def test_other_flows_open_their_plan_with_the_settings_that_go_back(
-    team: Team, state: ClusterState, plan: Callable[[ClusterState], Plan], *, is_file_current: bool
-) -> None:
-    state = with_larger_quota(team, state, is_file_current=is_file_current)
-    opening = format_plain(render_plan_opening(plan(state)))
-    assert ("may be outdated" in opening) != is_file_current
-    assert (f"(ETCD_QUOTA_BACKEND_BYTES: {10 << 30} -> " in opening) != is_file_current
+@pytest.mark.parametrize("name", [name for name in SETTINGS if NOT_COMPARED.fullmatch(name)])
+def test_the_settings_of_one_machine_make_no_file_outdated(name: str) -> None:
+    first, second = make_two_files(name)
+    assert not judge_cluster_file(first, record(first, second)).outdated

@@ -70,6 +70,7 @@ def test_every_key_is_needed_but_those_with_a_default() -> None:
     defaults = {"requested_by", "reason", "notes", "written", "bundle_sha256", "timeline", "alarm", "for_changes"}
     defaults |= {"keys", "origin_cluster_id", "superseded_by", "is_confirmed", "has_kubernetes_keys"}
     defaults |= {"kubernetes_versions", "bundled_ca", "is_comparable", "auth", "witness_lease"}
+    defaults |= {"setting_history", "has_outdated_file"}
     for name in document.keys() - defaults:
         with pytest.raises(ManifestError):
             manifest_from_json({key: value for key, value in document.items() if key != name})

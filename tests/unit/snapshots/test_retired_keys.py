@@ -1,14 +1,21 @@
-"""Which keys a store shows to be retired."""
+"""Which keys a store shows to be retired, if its manifests have no history of the settings, like those of 0.3.0."""
 
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pyrage
 import pytest
+import yaml
 
-from tasks.data.snapshots.capture.retired_keys import PLAIN_DATA, read_retired_keys
+from tasks.data.snapshots.bundle.current_file import (
+    PLAIN_DATA,
+    judge_cluster_file,
+    list_retired_keys,
+    read_store_history,
+)
 from tasks.data.snapshots.format.signing import format_public_key
 from tasks.data.snapshots.stores.directory import DirectoryStore
+from tests.support.config.cluster_files import MINIMAL, load_cluster_text
 from tests.support.snapshots.store_builder import KEY, UNTRUSTED_KEY, add_stored_snapshot
 
 KEYS = {letter: str(pyrage.x25519.Identity.generate().to_public()) for letter in "ABC"}
@@ -52,6 +59,14 @@ def test_a_key_is_retired_once_later_backups_have_dropped_it(
             encryption="age" if keys else "none",
             recipients=keys,
         )
-    trusted = " ".join(map(format_public_key, SIGNERS.values()))
-    retired_keys = read_retired_keys(store, "prod-a", trusted, [KEYS[letter] for letter in recipients])
-    assert retired_keys == [KEYS.get(letter, PLAIN_DATA) for letter in retired]
+    own_keys = [KEYS[letter] for letter in recipients]
+    snapshots = {
+        "encryption": {"recipients": own_keys},
+        "signing": {"trusted_keys": [*map(format_public_key, SIGNERS.values())]},
+    }
+    cluster = load_cluster_text(MINIMAL + yaml.safe_dump({"snapshots": snapshots}))
+    for only_for_keys in (False, True):
+        status = judge_cluster_file(cluster, read_store_history(cluster, store, only_for_keys=only_for_keys))
+        assert list_retired_keys(status, own_keys) == [KEYS.get(letter, PLAIN_DATA) for letter in retired]
+    if backups and backups[-1].partition(" ")[0] == recipients:
+        assert not status.outdated or "future" in backups[-1]

@@ -3,7 +3,8 @@
 It is a tar archive in the format of age, so that ``age -d -i KEY bundles/ID.age | tar xv`` opens it anywhere:
 
 * ``README.txt``: how to use the bundle, and what it does not contain.
-* ``cluster.yaml``: the cluster file as it was read. It contains references to secrets, not the secrets.
+* ``cluster.yaml``: the cluster file as it was read. It contains references to secrets, not the secrets. An outdated
+  file is ``cluster.outdated.yaml`` instead, so that nobody takes it for the current one.
 * ``ca.crt`` and, if the state directory has it, ``ca.key``: unchanged, so with ``pki.passphrase`` the key is encrypted
   twice. It leaves the state directory only inside age; without encryption there is no bundle.
 * With ``snapshots.kubernetes_keys``: ``kubernetes/``, see :mod:`tasks.machines.hosts.control_plane_files`; and the
@@ -62,6 +63,7 @@ from tasks.machines.hosts.control_plane_files import ControlPlaneFiles
 _BUNDLE_FORMAT = "etcd-flows-bundle/1"
 BUNDLE_FACTS_FILE = "bundle.json"
 BUNDLE_README_FILE = "README.txt"
+OUTDATED_CLUSTER_FILE = "cluster.outdated.yaml"
 #: Names of the files of ``client_certificate``, by their keys.
 CLIENT_CERTIFICATE_FILES = {"ca": "client-ca.crt", "cert": "client.crt", "key": "client.key"}
 #: Maximum bytes of a bundle. A cluster file has at most 1 MiB, the files of Kubernetes 5 MiB.
@@ -99,6 +101,7 @@ def make_recovery_bundle(
     tool_version: str,
     now: datetime,
     control_plane: ControlPlaneFiles | None = None,
+    is_file_outdated: bool = False,
 ) -> bytes:
     """Create the encrypted bundle of a snapshot.
 
@@ -137,6 +140,9 @@ def make_recovery_bundle(
         steps = _recovery_steps_for_external_cluster(snapshot_id)
     else:
         steps = _recovery_steps(snapshot_id, "ca.key" in files)
+    if is_file_outdated and "cluster.yaml" in files:
+        files[OUTDATED_CLUSTER_FILE] = files.pop("cluster.yaml")
+        steps += "\n\nThis backup was taken with an outdated cluster file. Take cluster.yaml from an earlier bundle."
     files[BUNDLE_README_FILE] = _render_readme(facts, steps, has_kubernetes_keys=bool(control_plane)).encode()
     files[BUNDLE_FACTS_FILE] = f"{json.dumps({'format': _BUNDLE_FORMAT, **facts}, indent=2)}\n".encode()
     return compress_and_encrypt(_pack_tar(files, now), SnapshotCodec("none", encryption_keys))

@@ -23,12 +23,12 @@ from tasks.base.untrusted_input import to_printable_text, unreadable_record_erro
 from tasks.data.snapshots.bundle.recovery_bundle import make_recovery_bundle, recovery_bundle_key
 from tasks.data.snapshots.capture.control_plane import ControlPlaneBackup, read_control_plane_backup
 from tasks.data.snapshots.capture.fanout import DeferredUpload, all_stores_failed_error
+from tasks.data.snapshots.capture.history_writer import HistoryWriter
 from tasks.data.snapshots.capture.member import SnapshotCapture, SnapshotSourceFacts
 from tasks.data.snapshots.capture.pipeline import TransferStats, UploadProgress, stream_snapshot_to_stores
 from tasks.data.snapshots.capture.progress import BackupProgressReporter
 from tasks.data.snapshots.capture.withheld_uploads import (
     check_any_store_gets_data,
-    check_store_gets_data,
     load_upload_keys,
 )
 from tasks.data.snapshots.capture.witness_records import MAX_WITNESSES, WitnessRecorder, read_witness_records
@@ -75,7 +75,7 @@ class BackupRequest:
     for_changes: bool = False  # see Manifest, as for the next ones
     superseded_by: int = 0
     is_confirmed: bool = False
-    allows_retired_keys: bool = False  # whether the operator has decided to use keys that later backups had dropped
+    accept: tuple[str, ...] | None = None  # see HistoryWriter
 
     @property
     def cluster_uuid(self) -> str:
@@ -221,12 +221,13 @@ def store_snapshot(
     compression, pieces = choose_compression(iter(capture), request.cluster.snapshots.compression)
     codec = SnapshotCodec(compression, target.encryption_keys)
     data_key = snapshot_data_key(snapshot_id, codec.compression, codec.encryption)
+    history = HistoryWriter(request.cluster, request.accept)
     uploads = {
-        name: DeferredUpload(partial(_start_upload, request, target, store, data_key, capture.expected_bytes))
+        name: DeferredUpload(partial(_start_upload, history, target, store, data_key, capture.expected_bytes))
         for name, store in target.stores.items()
     }
     with ContextThreadPool(len(uploads), thread_name_prefix="manifest") as pool:
-        writer = _ManifestWriter(request, target, capture, codec, snapshot_id, started_at, pool)
+        writer = _ManifestWriter(request, target, capture, codec, snapshot_id, started_at, pool, history)
         transferred = stream_snapshot_to_stores(  # aborts uploads in their own threads, since that may hang too
             pieces,
             codec,
@@ -244,9 +245,9 @@ def store_snapshot(
 
 
 def _start_upload(
-    request: BackupRequest, target: UploadTarget, store: SnapshotStore, data_key: str, expected_bytes: int
+    history: HistoryWriter, target: UploadTarget, store: SnapshotStore, data_key: str, expected_bytes: int
 ) -> ObjectUpload:
-    check_store_gets_data(request.cluster, store, allows_retired_keys=request.allows_retired_keys)
+    history.read_store(store)
     target.before_upload(store)
     return store.upload(data_key, size_hint=expected_bytes)
 
@@ -285,6 +286,7 @@ class _ManifestWriter:
     snapshot_id: str
     started_at: datetime
     pool: ContextThreadPool  # one thread for each store
+    history: HistoryWriter
     bundle: _RecoveryBundle | None = None
     pending: dict[str, Future[Manifest]] = field(default_factory=dict)
     manifests: dict[str, Manifest] = field(default_factory=dict)
@@ -300,7 +302,7 @@ class _ManifestWriter:
             facts = replace(facts, notes=(*facts.notes, *map(str, self.bundle.notes)))
             for name in new_names:
                 manifest = self._make_manifest(facts, transferred, transferred.stored[name])
-                store = self.target.stores[name]
+                store, manifest = self.target.stores[name], self.history.add_history(manifest, name)
                 self.pending[name] = self.pool.submit(self._write, store, manifest, self.bundle)
         self._report_finished_stores(transferred)
 
@@ -355,6 +357,7 @@ class _ManifestWriter:
                 tool_version=installed_version("etcd-flows"),
                 now=datetime.now(UTC),
                 control_plane=self.target.control_plane.files,
+                is_file_outdated=self.history.is_file_outdated,
             )
             authority = load_ca_without_key(self.request.cluster)
         except EtcdFlowsError as error:  # that does not fail the backup

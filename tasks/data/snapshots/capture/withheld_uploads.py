@@ -8,13 +8,19 @@ from collections.abc import Collection, Iterable, Mapping
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.encryption import ENCRYPTION_CHOICE_REMEDY
+from tasks.base.config.setting_history import SettingHistory
 from tasks.base.config.snapshots import SnapshotSettings
 from tasks.base.messages import Command, Message
 from tasks.base.overrides import Override
-from tasks.data.snapshots.capture.retired_keys import PLAIN_DATA, find_retired_keys, read_retired_keys
+from tasks.data.snapshots.bundle.current_file import (
+    PLAIN_DATA,
+    judge_by_catalogs,
+    judge_cluster_file,
+    list_retired_keys,
+    read_store_history,
+)
 from tasks.data.snapshots.catalog import Catalog
 from tasks.data.snapshots.format.age_keys import EncryptionKeys, load_encryption_keys, load_recipients
-from tasks.data.snapshots.format.signing import load_trusted_public_keys
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores, run_on_stores
 from tasks.errors import InputError, StoreError, UploadWithheld
@@ -66,26 +72,40 @@ def load_upload_keys(cluster: Cluster) -> EncryptionKeys | None:
         ).caused_by(error) from error
 
 
-def check_store_gets_data(cluster: Cluster, store: SnapshotStore, *, allows_retired_keys: bool = False) -> None:
+def check_store_gets_data(cluster: Cluster, store: SnapshotStore) -> None:
     """Check that new data may be written to a store with the encryption of this cluster file.
 
     Raises:
         UploadWithheld: It may not.
         StoreUnavailable: That is unknown.
     """
+    check_no_retired_keys(cluster, store.name, read_history_for_upload(cluster, store, only_for_keys=True))
+
+
+def read_history_for_upload(
+    cluster: Cluster, store: SnapshotStore, *, only_for_keys: bool = False
+) -> SettingHistory | None:
+    """Do :func:`~.current_file.read_store_history` for a store that is to get data; None if it can't be listed.
+
+    Raises:
+        UploadWithheld: The store waits for a choice of encryption.
+        StoreUnavailable: It does not respond.
+    """
     if error := list_encryption_choice_errors(cluster.snapshots).get(store.name):
         raise error
-    if allows_retired_keys:
-        return
-    recipients = load_recipients(cluster.snapshots)
     try:
-        retired_keys = read_retired_keys(store, cluster.name, load_trusted_public_keys(cluster), recipients)
+        return read_store_history(cluster, store, only_for_keys=only_for_keys)
     except StoreError as error:
         if error.transient:  # an upload might succeed, and would make a retired key the current one
             raise
-        return  # write-only credentials can't list objects; the upload reports any other fault
-    if retired_keys:
-        raise _retired_keys_error(cluster, store.name, retired_keys)
+        return None  # write-only credentials can't list objects; the upload reports any other fault
+
+
+def check_no_retired_keys(cluster: Cluster, store_name: str, history: SettingHistory | None) -> None:
+    """Raise ``UploadWithheld`` if a store's history shows that a key of this cluster file was retired."""
+    status = judge_cluster_file(cluster, history or SettingHistory())
+    if retired_keys := list_retired_keys(status, load_recipients(cluster.snapshots)):
+        raise _retired_keys_error(cluster, store_name, retired_keys)
 
 
 def find_withheld_stores(
@@ -111,7 +131,8 @@ def list_withheld_stores(cluster: Cluster, catalogs: Iterable[Catalog]) -> dict[
         return {}
     errors = list_encryption_choice_errors(settings)
     for catalog in catalogs:
-        if catalog.store not in errors and (retired_keys := find_retired_keys(catalog.entries, recipients)):
+        retired_keys = list_retired_keys(judge_by_catalogs(cluster, [catalog]), recipients)
+        if retired_keys and catalog.store not in errors:
             errors[catalog.store] = _retired_keys_error(cluster, catalog.store, retired_keys)
     return errors
 

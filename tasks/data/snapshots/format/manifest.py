@@ -116,6 +116,8 @@ class Manifest:
         auth: The status of etcd's authentication just before the capture; None if unknown.
         witness_lease: Id of the lease that was granted once the snapshot had started, in hex
             (:mod:`tasks.data.copies.witnesses`). Empty if the cluster granted none; None if none was to be granted.
+        setting_history: The lines of :mod:`tasks.base.config.setting_history`; empty if they are unknown.
+        has_outdated_file: Whether the cluster file with which it was taken was outdated.
     """
 
     id: str
@@ -164,6 +166,8 @@ class Manifest:
     kubernetes_versions: tuple[str, ...] = ()
     auth: AuthStatus | None = None
     witness_lease: LeaseId | None = None
+    setting_history: tuple[str, ...] = ()
+    has_outdated_file: bool = False
 
     @property
     def started_at(self) -> datetime:

@@ -1,0 +1,208 @@
+"""What the stores know about the current cluster file, and what a new snapshot adds to that.
+
+The signed manifest of each snapshot has the whole history of the settings, so the newest one is enough, and retention
+loses nothing of it. The comparison itself is in :mod:`tasks.base.config.setting_history`.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import NamedTuple
+
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.setting_history import (
+    ENCRYPTION,
+    MEMBER_SECTIONS,
+    RECIPIENTS,
+    UNSET,
+    FileSettings,
+    FileStatus,
+    SettingHistory,
+    compare_with_history,
+    is_in_sections,
+)
+from tasks.base.config.shared_settings import PRESENT, compute_digest, name_item
+from tasks.base.messages import Command, Message
+from tasks.base.overrides import Override
+from tasks.data.snapshots.backup_age import is_future_dated
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry, read_catalog
+from tasks.data.snapshots.format.age_keys import load_recipients
+from tasks.data.snapshots.format.manifest import IMPORTED_KINDS, Manifest, manifest_key, parse_snapshot_id_time
+from tasks.data.snapshots.format.signing import (
+    format_public_key,
+    load_signing_key,
+    load_trusted_public_keys,
+    read_claimed_signer,
+)
+from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.stores.manifests import list_manifest_ids, parse_manifest
+from tasks.errors import EtcdFlowsError, ManifestError, StoreCorrupt, StoreMissing
+
+#: Stands for the key of unencrypted backups: once they are encrypted, plain data is retired like a key.
+PLAIN_DATA = "none"
+#: So many of the newest manifests are read to find one with a history.
+_MAX_MANIFEST_READS = 4
+
+
+class SignedManifest(NamedTuple):
+    """A manifest, and the trusted key that has signed it."""
+
+    manifest: Manifest
+    signer: str
+
+
+def judge_cluster_file(cluster: Cluster, *histories: SettingHistory) -> FileStatus:
+    """Compare the cluster file with these histories, and with what the run has read before."""
+    history = cluster.file_status.history
+    for other_history in histories:
+        history |= other_history
+    return compare_with_history(_read_file_settings(cluster), history)
+
+
+def judge_by_catalogs(cluster: Cluster, catalogs: Iterable[Catalog], *histories: SettingHistory) -> FileStatus:
+    """Like :func:`judge_cluster_file`, also with the histories in catalogs."""
+    return judge_cluster_file(cluster, *histories, *(extract_history(catalog.entries) for catalog in catalogs))
+
+
+def _read_file_settings(cluster: Cluster) -> FileSettings:
+    digests, unknown_sections, signer = dict(cluster.shared_settings), list[str](), ""
+    if cluster.is_externally_managed:
+        unknown_sections += ["etcd", "pki", "clients"]
+    if not cluster.hosts:
+        unknown_sections += ["restore", "maintenance.before_restart", "maintenance.after_restart"]
+    try:
+        digests |= _list_encryption_settings(load_recipients(cluster.snapshots))
+    except EtcdFlowsError:  # they follow from an identity that this machine lacks
+        unknown_sections.append(ENCRYPTION)
+    with suppress(EtcdFlowsError):
+        signer = format_public_key(key) if (key := load_signing_key(cluster)) else ""
+    # Without the directory: the service gets the file and the signing key, but keeps them elsewhere.
+    copy_id = compute_digest(f"{signer} {cluster.source.name if cluster.source else ''}")
+    return FileSettings(digests, copy_id, tuple(unknown_sections))
+
+
+def _list_encryption_settings(recipients: Collection[str]) -> dict[str, str]:
+    digests = {name_item(RECIPIENTS, key): PRESENT for key in recipients or (PLAIN_DATA,)}
+    return digests | ({ENCRYPTION: PRESENT} if recipients else {})
+
+
+def list_retired_keys(status: FileStatus, recipients: Collection[str]) -> list[str]:
+    """Return those of the recipients, or :data:`PLAIN_DATA`, that later backups have dropped. Pure.
+
+    No key is retired while backups are plain data.
+    """
+    if status.history.get_current(ENCRYPTION) == {UNSET}:
+        return []
+    return sorted(key for key in recipients or (PLAIN_DATA,) if name_item(RECIPIENTS, key) in status.outdated)
+
+
+def extract_history(backups: Iterable[SignedManifest | CatalogEntry]) -> SettingHistory:
+    """Return the history in the manifests of one store. Pure.
+
+    A manifest has none if 0.3.0 has written it, or a machine that can't read the store; then its recipients count. If
+    these are earlier ones, they may be those of an outdated file, and drop only the keys that its machine has used.
+    """
+    ordered = sorted(
+        (backup for backup in backups if _is_in_order(backup.manifest)), key=lambda backup: backup.manifest.id
+    )
+    recorded = [backup.manifest for backup in ordered if backup.manifest.setting_history]
+    # The order of ids within one second is random.
+    newest = [manifest for manifest in recorded if _get_second(manifest.id) == _get_second(recorded[-1].id)]
+    history = SettingHistory(frozenset(line for manifest in newest for line in manifest.setting_history))
+    used_sets, names_by_signer, previous = set[frozenset[str]](), defaultdict[str, set[str]](set), None
+    for backup in ordered:
+        manifest, signer = backup.manifest, backup.signer
+        if previous == (manifest.recipients, signer) and not manifest.setting_history:
+            continue
+        previous = None if manifest.setting_history else (manifest.recipients, signer)
+        digests = _list_encryption_settings(manifest.recipients)
+        is_new = bool(manifest.recipients) and frozenset(digests) not in used_sets
+        if not recorded or manifest.id > recorded[-1].id:
+            dropped = set[str]().union(*used_sets) if is_new else names_by_signer[signer]
+            history = history.with_values(dict.fromkeys(dropped, UNSET) | digests)
+        used_sets.add(frozenset(digests))
+        names_by_signer[signer] |= digests.keys()
+    return history
+
+
+def _get_second(snapshot_id: str) -> str:
+    return snapshot_id.partition("-")[0]
+
+
+def _is_in_order(manifest: Manifest) -> bool:
+    """An imported file has the date of its data, and the keys of the day of its import."""
+    return manifest.kind not in IMPORTED_KINDS and not is_future_dated(manifest.started_at, datetime.now(UTC))
+
+
+def read_newest_manifests(cluster: Cluster, store: SnapshotStore) -> list[SignedManifest]:
+    """Read a few of the newest manifests, back to one with a history: usually just one. The newest is first.
+
+    Raises:
+        StoreError: The store can't be read.
+    """
+    trusted, now, backups = load_trusted_public_keys(cluster), datetime.now(UTC), list[SignedManifest]()
+    snapshot_ids = [name for name in list_manifest_ids(store) if not is_future_dated(parse_snapshot_id_time(name), now)]
+    for snapshot_id in sorted(snapshot_ids, reverse=True)[:_MAX_MANIFEST_READS]:
+        recorded_seconds = {_get_second(backup.manifest.id) for backup in backups if backup.manifest.setting_history}
+        if recorded_seconds - {_get_second(snapshot_id)}:
+            break
+        with suppress(ManifestError, StoreMissing, StoreCorrupt):
+            data = store.get(manifest_key(snapshot_id))
+            manifest = parse_manifest(manifest_key(snapshot_id), data, trusted, cluster.name)
+            if _is_in_order(manifest):
+                backups.append(SignedManifest(manifest, read_claimed_signer(data) or ""))
+    return backups
+
+
+def read_store_history(cluster: Cluster, store: SnapshotStore, *, only_for_keys: bool = False) -> SettingHistory:
+    """Read a store's history; all manifests only if the newest has none.
+
+    Args:
+        only_for_keys: It is enough to know that none of the cluster file's recipients is retired.
+
+    Raises:
+        StoreError: The store can't be read.
+    """
+    backups = read_newest_manifests(cluster, store)
+    if backups:
+        newest, settings = backups[0].manifest, _list_encryption_settings(load_recipients(cluster.snapshots))
+        if newest.setting_history:
+            return extract_history(backups)
+        if only_for_keys and settings.keys() <= _list_encryption_settings(newest.recipients).keys():
+            return extract_history(backups)
+    elif not list_manifest_ids(store):
+        return SettingHistory()
+    return extract_history(read_catalog(store, cluster.name, load_trusted_public_keys(cluster)).entries)
+
+
+def advise_on_outdated_file(cluster: Cluster, status: FileStatus, catalogs: Sequence[Catalog] | None = None) -> Message:
+    """Say how to get the current cluster file, and how to confirm this one; ``catalogs`` is None if they are unread."""
+    if catalogs is None:
+        way = Message(
+            "get the current cluster file (", Command("check-cluster", cluster=cluster).in_backticks, " says how)"
+        )
+    elif snapshot_id := _find_bundle_with_current_file(status, catalogs):
+        bundle = Command("snapshots bundle", "current", "--snapshot", snapshot_id, cluster=cluster)
+        way = Message("get the current cluster file with ", bundle.in_backticks)
+    else:
+        way = Message("get the current cluster file, from Git or from the machine that has used it")
+    confirmation = Command("bootstrap-cluster", "--confirm", cluster.name, cluster=cluster)
+    is_about_members = status.is_outdated_in(*MEMBER_SECTIONS) and cluster.supports("setup")
+    if cluster.snapshots.stores and (not is_about_members or status.is_outdated_in(ENCRYPTION)):
+        words = ["--accept", Override.EARLIER_SETTINGS]
+        if any(is_in_sections(name, [RECIPIENTS]) for name in status.outdated & status.file.digests.keys()):
+            words += ["--accept", Override.RETIRED_KEY]
+        confirmation = Command("snapshot-backup", *words, cluster=cluster)
+    return Message(way, "; only if this file is right, confirm that: ", confirmation)
+
+
+def _find_bundle_with_current_file(status: FileStatus, catalogs: Iterable[Catalog]) -> str:
+    """The id of the newest backup with a bundle, if its file has the current values of the outdated settings."""
+    manifests = [entry.manifest for catalog in catalogs for entry in catalog.entries if entry.bundle]
+    usable = [manifest for manifest in manifests if _is_in_order(manifest) and not manifest.has_outdated_file]
+    if not (newest := max(usable, key=lambda manifest: manifest.id, default=None)):
+        return ""
+    history = SettingHistory(frozenset(newest.setting_history)) if newest.setting_history else status.history
+    is_current = all(history.get_current(name) <= status.history.get_current(name) for name in status.outdated)
+    return newest.id if is_current else ""

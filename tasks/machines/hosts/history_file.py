@@ -1,0 +1,45 @@
+"""A host's copy of the history of the cluster file's settings; see :mod:`tasks.base.config.setting_history`."""
+
+import shlex
+from collections.abc import Iterable
+
+from tasks.base.config.cluster import Cluster, Host
+from tasks.base.config.setting_history import ENCRYPTION, SettingHistory
+from tasks.machines.hosts.facts import HostFacts
+from tasks.machines.hosts.kinds import get_host_kind
+from tasks.machines.parallel import in_thread, run_on_hosts
+from tasks.machines.ssh.shell import FileWrite, open_shell
+
+
+def history_file_path(host: Host) -> str:
+    """The file with the history. 0.3.0 adds lines of its own to it, and each release ignores those of the other."""
+    return f"{host.paths.record_dir}/replaced-settings"
+
+
+def get_host_history(host: Host, facts: HostFacts) -> SettingHistory:
+    """Return the history in a host's facts. Pure."""
+    return _parse_history(facts.file(history_file_path(host)).text)
+
+
+def _parse_history(text: str) -> SettingHistory:
+    """Only a signed manifest can retire an age key, since that stops backups."""
+    return SettingHistory(frozenset(line for line in text.split() if f":{ENCRYPTION}" not in line))
+
+
+def read_host_histories(cluster: Cluster, hosts: Iterable[Host]) -> list[SettingHistory]:
+    """Read the histories of those of the hosts that respond."""
+
+    def read(host: Host) -> SettingHistory:
+        path = shlex.quote(history_file_path(host))
+        with open_shell(host) as shell:
+            output = shell.run(f"[ ! -f {path} ] || cat -- {path}", what="reading the history of the settings")
+        return _parse_history(output.text)
+
+    return list(run_on_hosts(list(hosts) if cluster.supports("setup") else [], in_thread(read)).results.values())
+
+
+def write_host_history(host: Host, history: SettingHistory) -> None:
+    """Replace a host's history."""
+    content, owner = "".join(f"{line}\n" for line in sorted(history.lines)).encode(), get_host_kind(host).file_owner
+    with open_shell(host) as shell:
+        shell.write_files([FileWrite(history_file_path(host), content, 0o600, owner, owner)])
