@@ -115,7 +115,7 @@ def prepare_restore(state: ClusterState, source: RestoreSource, request: Restore
     planned_at = request.approval_asked_at or time.time()
     revoked_ttl = choose_revoked_ttl(request.leases, source, state.facts.values(), planned_at)
     edits = plan_database_changes(source.contents, revoked_ttl, names, login=cluster.client_login)
-    if cluster.clients is not None:  # they include ours
+    if cluster.clients is not None or users.buckets:  # they include ours; an outdated file may lack `clients`
         edits = replace(edits, admins=(), password_admin=None, buckets=users.buckets)
     file, excerpt = write_restored_files(cluster, source.database, edits, scratch)
     revision = edits.revision if edits.deleted_keys else source.contents.last_record

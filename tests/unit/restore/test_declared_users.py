@@ -6,15 +6,19 @@ from pathlib import Path
 import pytest
 
 from tasks.base.config.cluster import Cluster
+from tasks.base.config.setting_history import SettingHistory
 from tasks.data.clients.declared_users import diff_users
 from tasks.data.clients.stored_users import StoredUsers, encode_auth_buckets, read_stored_users
 from tasks.data.cluster.state import build_cluster_state
+from tasks.data.snapshots.bundle.current_file import judge_cluster_file
 from tasks.data.snapshots.database.bolt_file import BoltFile, create_empty_bolt_file
 from tasks.data.snapshots.database.contents import DatabaseEdits, edit_database, read_database_contents
 from tasks.machines.etcd.members import UNUSED_AUTH, AuthStatus
 from tasks.machines.etcd.users import AuthSetup
+from tasks.operations.restore import prepare
 from tasks.operations.restore.auth import PreviousAuth
 from tasks.operations.restore.declared_users import plan_restored_users
+from tasks.operations.restore.model import RestoreRequest, SnapshotChoice
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text
 from tests.support.restore.sources import make_source
 from tests.support.snapshots.etcd_tools import create_empty_database
@@ -69,3 +73,22 @@ def test_access_that_the_file_does_not_show_is_restored_only_from_the_newest_use
     assert (users.hashes, "app is LOCKED" in notes) == ({"app": b"hash"} if is_newest else {}, not is_newest)
     assert ("gone-kube-apiserver-etcd-client" in users.roles) == is_newest
     assert ("gone-etcdctl" in users.roles, "remove the user gone-etcdctl" in notes) == (False, True)
+
+
+def test_a_file_from_before_clients_revives_no_removed_client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    texts = ("clients: {app: {admin: true}, guest: {admin: true}}", "clients: {app: {admin: true}}", "")
+    *used, outdated = (load_cluster_text(MINIMAL + text).with_version("3.6.16") for text in texts)
+    history = SettingHistory()
+    for cluster in used:
+        history = judge_cluster_file(cluster, history).record([""])
+    outdated = replace(outdated, file_status=judge_cluster_file(outdated, history))
+    path = create_empty_database(tmp_path / "snapshot.db")
+    setup = diff_users(used[0], {}, AuthSetup(), lambda *_: "none").target
+    edit_database(path, DatabaseEdits(buckets=encode_auth_buckets(setup, {}, REVISION)))
+    source = make_source(path=path, contents=read_database_contents(path), timeline=TIMELINE)
+
+    monkeypatch.setattr(prepare, "check_source_allowed", lambda *_: None)
+    request = RestoreRequest(SnapshotChoice(file=str(path)), (), creates_cluster=True, clone=True)
+    restore = prepare.prepare_restore(build_cluster_state(outdated, {}, {}, {}, (), ()), source, request, tmp_path)
+    with BoltFile(restore.excerpt) as file:
+        assert {"app", "guest"} & read_stored_users(file).roles.keys() == {"app"}
