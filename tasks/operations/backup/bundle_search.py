@@ -71,9 +71,12 @@ def find_recovery_bundle(
     earlier = [entry for entry in entries if entry.taken_at <= selected.taken_at and entry.manifest.has_bundle]
     current = next((entry for entry in earlier if not entry.manifest.has_outdated_file), None)
     if current and selector == "latest":
-        emit("warning", f"{outdated}, so the cluster file is that of {current.id}")
-        files["cluster.yaml"] = _open_bundle(repository, keys, current, entries)[1].files.get("cluster.yaml", b"")
-    else:
+        try:
+            files["cluster.yaml"] = _open_bundle(repository, keys, current, entries)[1].files.get("cluster.yaml", b"")
+            emit("warning", f"{outdated}, so the cluster file is that of {current.id}")
+        except EtcdFlowsError as error:  # as after the age key was replaced
+            emit("warning", Message(f"the cluster file of {current.id} can't be read: ", error.message))
+    if "cluster.yaml" not in files:
         emit("warning", f"{outdated}: review it before you use it")
         files["cluster.yaml"] = files.pop(OUTDATED_CLUSTER_FILE)
     return copy, replace(bundle, files=files)

@@ -30,7 +30,11 @@ def cluster_with_ca(base: Path) -> Cluster:
 
 
 def make_bundle(
-    cluster: Cluster, recipients: EncryptionKeys | None = RECIPIENTS, control_plane: ControlPlaneFiles | None = None
+    cluster: Cluster,
+    recipients: EncryptionKeys | None = RECIPIENTS,
+    control_plane: ControlPlaneFiles | None = None,
+    *,
+    is_file_outdated: bool = False,
 ) -> bytes:
     """Return the cluster's recovery bundle, encrypted to ``recipients``."""
     return make_recovery_bundle(
@@ -43,4 +47,5 @@ def make_bundle(
         tool_version="0.1.0",
         now=NOW,
         control_plane=control_plane,
+        is_file_outdated=is_file_outdated,
     )

@@ -17,6 +17,7 @@ from tasks.base.config.values import PathContext
 from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
 from tasks.data.snapshots.bundle.recovered_cluster_file import BackupLocation, recover_cluster_file
 from tasks.data.snapshots.bundle.recovery_bundle import CLIENT_CERTIFICATE_FILES, RecoveryBundle, recovery_bundle_key
+from tasks.data.snapshots.format.age_keys import EncryptionKeys
 from tasks.data.snapshots.format.manifest import Manifest
 from tasks.data.snapshots.format.signing import format_public_key, sign_object
 from tasks.data.snapshots.repository import read_repository
@@ -26,7 +27,7 @@ from tasks.operations.backup.bundle_search import find_recovery_bundle
 from tests.support.cli.outputs import invoke
 from tests.support.kubernetes.control_plane import make_control_plane_files
 from tests.support.snapshots.bundles import cluster_with_ca, make_bundle
-from tests.support.snapshots.encryption import IDENTITY, KEYS
+from tests.support.snapshots.encryption import IDENTITY, KEYS, OTHER_IDENTITY
 from tests.support.snapshots.segments import add_segments, make_changes
 from tests.support.snapshots.store_builder import TRUSTED, UNTRUSTED_KEY, add_stored_snapshot
 
@@ -63,7 +64,8 @@ def find_bundle_id(cluster: Cluster, *stores: DirectoryStore, selector: str = "l
 
 def add_snapshot_with_bundle(cluster: Cluster, store: DirectoryStore, hours: int = 0, **fields: Any) -> Manifest:
     """Store a snapshot that was taken this many hours after ``YESTERDAY``."""
-    data, taken = make_bundle(cluster), YESTERDAY + timedelta(hours=hours)
+    data = make_bundle(cluster, is_file_outdated=fields.get("has_outdated_file", False))
+    taken = YESTERDAY + timedelta(hours=hours)
     manifest = add_stored_snapshot(store, taken, hours, bundle_sha256=sha256(data).hexdigest(), **fields)
     store.put(recovery_bundle_key(manifest.id), data)
     return manifest
@@ -143,6 +145,22 @@ def test_newer_imported_and_safety_snapshots_are_passed_over_with_a_warning_of_t
         assert find_bundle_id(lost_cluster, store) == backup.id
     (warning,) = (event for event in events if event.kind == "warning")
     assert f"--snapshot {safety.id}" in str(warning.text)
+
+
+def test_an_outdated_file_is_recovered_with_a_warning_if_the_bundle_with_the_current_one_does_not_open(
+    lost_cluster: Cluster, store: DirectoryStore
+) -> None:
+    data = make_bundle(lost_cluster, EncryptionKeys((str(OTHER_IDENTITY.to_public()),)))  # the key was replaced since
+    earlier = add_stored_snapshot(store, YESTERDAY, bundle_sha256=sha256(data).hexdigest())
+    store.put(recovery_bundle_key(earlier.id), data)
+    add_snapshot_with_bundle(lost_cluster, store, 1, has_outdated_file=True)
+    events = list[ProgressEvent]()
+    with subscribe_to_progress(events.append):
+        _, bundle = find_recovery_bundle(read_repository(lost_cluster, {store.name: store}, TRUSTED), KEYS, "latest")
+    assert bundle.files["cluster.yaml"] == OLD_CLUSTER_FILE
+    cause, advice = (str(event.text) for event in events if event.kind == "warning")
+    assert earlier.id in cause
+    assert advice.endswith("review it before you use it")
 
 
 def test_unencrypted_backups_have_no_bundle(lost_cluster: Cluster, store: DirectoryStore) -> None:
