@@ -163,7 +163,7 @@ def confirm_risks(
     Raises:
         Refused: It has one, and is to be applied without a confirmation.
     """
-    risks = checks.list_risks(state, plan, users)
+    risks = checks.list_risks(state, plan, users, is_confirmed=options.confirm == state.cluster.name)
     if options.plan_only:
         confirm = Options("--confirm", state.cluster.name)
         return plan.with_notes(*(Message(risk.message, "; that needs ", confirm) for risk in risks))

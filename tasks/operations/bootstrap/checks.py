@@ -158,11 +158,12 @@ def check_metrics_are_safe(state: ClusterState) -> None:
         check_prometheus_cannot_write(state.cluster, is_auth_enabled=is_auth_enabled(state))
 
 
-def list_risks(state: ClusterState, plan: Plan, users: UserPlan) -> list[Refused]:
-    """Return the reasons to refuse a plan that is not confirmed."""
+def list_risks(state: ClusterState, plan: Plan, users: UserPlan, *, is_confirmed: bool) -> list[Refused]:
+    """Return the reasons to refuse a plan that is not confirmed, and all else that a confirmation would cover."""
     risks, confirm = list[Refused](), Options("--confirm", state.cluster.name)
     status = state.cluster.file_status
-    if not plan.empty and status.is_outdated_in(*MEMBER_SECTIONS):
+    applies_outdated_settings = not plan.empty and status.is_outdated_in(*MEMBER_SECTIONS)
+    if applies_outdated_settings or (status.outdated and (is_confirmed or users.lockouts)):
         risks.append(Refused(status.describe(), remedy=advise_on_outdated_file(state.cluster, status)))
     if users.lockouts:
         steps = "; ".join(step.summary for step in users.lockouts)

@@ -25,7 +25,7 @@ from tasks.data.clients.declared_users import diff_users
 from tasks.data.cluster.state import ClusterState
 from tasks.data.snapshots.bundle.current_file import judge_cluster_file
 from tasks.data.snapshots.stores.directory import DirectoryStore
-from tasks.errors import Refused
+from tasks.errors import EtcdFlowsError, Refused
 from tasks.machines.etcd.users import AuthSetup
 from tasks.machines.hosts.env_file import parse_env_file
 from tasks.machines.hosts.history_file import history_file_path
@@ -34,6 +34,7 @@ from tasks.machines.parallel import ParallelResults
 from tasks.machines.plans.model import Plan, Step, make_plan
 from tasks.machines.plans.phases import host_phase
 from tasks.operations.backup import pruning
+from tasks.operations.shared_steps.users import UserPlan
 from tests.support.config.schema_edits import SETTINGS, make_two_files
 from tests.support.hosts.simulation import SimulatedHosts, bare_host_facts
 from tests.support.members.bootstrap_plans import new_hosts
@@ -165,6 +166,22 @@ def test_flows_refuse_the_setting_or_keep_the_current_value(
         assert not changes_members or all(
             section in FLOWS[name][1] for name in ("upgrade_cluster", "enable_monitoring")
         )
+
+
+def test_a_confirmation_of_something_else_names_the_outdated_settings_that_it_confirms_too(
+    new_hosts: Callable[..., SimulatedHosts], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(outdated_file, "open_cluster_stores", lambda *_: nullcontext({}))
+    earlier, current = list_file_pairs("snapshots.retention.last")[0]
+    state = outdated_file.judge_file(observe_with_earlier_file(earlier, current, new_hosts()))
+    plan = make_plan("bootstrap-cluster", "prod-a", [host_phase("a", "a", [Step("etcd-01", "any", "any")])])
+    assert not confirm_risks(state, plan, BootstrapCluster(**NO_OPTIONS)).notes
+
+    with pytest.raises(EtcdFlowsError) as refusal:
+        confirm_risks(state, plan, BootstrapCluster(**NO_OPTIONS), UserPlan(plan.steps, lockouts=plan.steps))
+    assert "snapshots.retention.last" in str(refusal.value)
+    confirmed = confirm_risks(state, plan, BootstrapCluster(confirm="prod-a", **NO_OPTIONS))
+    assert "snapshots.retention.last" in str(confirmed.notes[0])
 
 
 def plan_flow(name: str, state: ClusterState, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> str:
