@@ -1,44 +1,67 @@
-"""The clients that a restore gives access if the cluster file's ``clients`` are outdated. Pure."""
+"""The access that a restore omits if the cluster file's ``clients`` are outdated. Pure.
 
-from collections.abc import Iterator
+The history only takes access away. It may be older than the file, if the newest record was lost with the hosts.
+"""
+
 from dataclasses import replace
 
 from tasks.base.config.clients import ClientSettings
 from tasks.base.config.cluster import Cluster
-from tasks.base.config.setting_history import UNSET
+from tasks.base.config.setting_history import UNSET, FileStatus
 from tasks.base.config.shared_settings import name_entry, name_item
-from tasks.data.clients.declared_users import client_role
+from tasks.data.clients.declared_users import client_role, list_stored_clients
 from tasks.machines.etcd.users import READ, ROOT, AuthSetup
 
 
-def keep_current_clients(cluster: Cluster, stored: AuthSetup) -> Cluster:
-    """Return the cluster with the access that this file or the restored data has, and the current file has, too."""
-    if not cluster.file_status.is_outdated_in("clients"):
+def keep_current_clients(cluster: Cluster) -> Cluster:
+    """Return the cluster without the access that its file has, and a later one has ended.
+
+    If a later file has dropped ``clients``, so does the result: see :func:`omit_ended_access`.
+    """
+    status = cluster.file_status
+    if cluster.clients is None or not status.is_outdated_in("clients"):
         return cluster
-
-    def is_current(name: str) -> bool:
-        return UNSET not in cluster.file_status.history.get_current(name)
-
-    if not is_current("clients"):  # the users are no longer managed, so they stay as the data has them
-        return replace(cluster, clients=dict(_list_stored_clients(stored)))
-    candidates, clients = [*(cluster.clients or {}).items(), *_list_stored_clients(stored)], dict[str, ClientSettings]()
-    for name in dict(candidates):
-        entry, versions = name_entry("clients", name), [client for other, client in candidates if other == name]
-        prefixes = dict.fromkeys(prefix for client in versions for prefix in client.prefixes)
-        if is_current(entry):
-            clients[name] = ClientSettings.model_construct(
-                prefixes=tuple(prefix for prefix in prefixes if is_current(name_item(f"{entry}.prefixes", prefix))),
-                read_only=is_current(f"{entry}.read_only") or all(client.read_only for client in versions),
-                admin=is_current(f"{entry}.admin") and any(client.admin for client in versions),
-                password=versions[0].password if is_current(f"{entry}.password") else None,
-            )
+    if "clients" in status.outdated:
+        return replace(cluster, clients=None)
+    clients = {
+        name: _omit_outdated_grants(client, entry, status)
+        for name, client in cluster.clients.items()
+        if (entry := name_entry("clients", name)) not in status.outdated
+    }
     return replace(cluster, clients=clients)
 
 
-def _list_stored_clients(stored: AuthSetup) -> Iterator[tuple[str, ClientSettings]]:
-    for name, roles in stored.users.items():
-        if client_role(name) in roles:
-            permissions = stored.roles.get(client_role(name), frozenset())
-            prefixes = tuple(permission.key.decode(errors="replace") for permission in sorted(permissions))
-            is_read_only = all(permission.kind == READ for permission in permissions)
-            yield name, ClientSettings.model_construct(prefixes=prefixes, read_only=is_read_only, admin=ROOT in roles)
+def _omit_outdated_grants(client: ClientSettings, entry: str, status: FileStatus) -> ClientSettings:
+    prefixes = (prefix for prefix in client.prefixes if name_item(f"{entry}.prefixes", prefix) not in status.outdated)
+    return ClientSettings.model_construct(
+        prefixes=tuple(prefixes),
+        read_only=client.read_only or f"{entry}.read_only" in status.outdated,
+        admin=client.admin and f"{entry}.admin" not in status.outdated,
+        password=None if f"{entry}.password" in status.outdated else client.password,
+    )
+
+
+def omit_ended_access(status: FileStatus, stored: AuthSetup) -> AuthSetup:
+    """If only one of this file and the current one has ``clients``: the data's users, less what that section lacks."""
+
+    def is_set(name: str) -> bool:
+        if "clients" in status.file.digests:
+            return name in status.file.digests
+        return status.history.get_current(name) != {UNSET}
+
+    users, roles = dict(stored.users), dict(stored.roles)
+    for client in list_stored_clients(stored):
+        entry, role = name_entry("clients", client), client_role(client)
+        holders = [name for name, granted in users.items() if role in granted]
+        if not is_set(entry):
+            users = {name: granted for name, granted in users.items() if name not in holders}
+            del roles[role]
+            continue
+        if not is_set(f"{entry}.admin"):
+            users |= {name: users[name] - {ROOT} for name in holders}
+        roles[role] = frozenset(
+            permission._replace(kind=READ) if is_set(f"{entry}.read_only") else permission
+            for permission in roles[role]
+            if is_set(name_item(f"{entry}.prefixes", permission.key.decode(errors="replace")))
+        )
+    return replace(stored, users=users, roles=roles)

@@ -18,8 +18,6 @@ from tasks.base.config.clients import API_SERVER_CLIENT, ClientSettings
 from tasks.base.config.cluster import Cluster, Host
 from tasks.base.config.etcd import API_SERVER_CN_SUFFIX, ETCDCTL_CN_SUFFIX, OPERATOR_COMMON_NAME, build_common_name
 from tasks.base.config.secrets import Secret, resolve_secret
-from tasks.base.config.setting_history import UNSET
-from tasks.base.config.shared_settings import name_entry
 from tasks.errors import InputError
 from tasks.machines.etcd.key_ranges import prefix_range_end
 from tasks.machines.etcd.users import MAX_PASSWORD_BYTES, READ, READ_WRITE, ROOT, AuthSetup, PasswordMatch, Permission
@@ -56,6 +54,11 @@ def client_role(client: str) -> str:
     return _CLIENT_ROLE_PREFIX + client
 
 
+def list_stored_clients(setup: AuthSetup) -> list[str]:
+    """Return the names of the clients that have a role."""
+    return [role.removeprefix(_CLIENT_ROLE_PREFIX) for role in setup.roles if role.startswith(_CLIENT_ROLE_PREFIX)]
+
+
 def declare_users(cluster: Cluster, facts: Mapping[str, HostFacts]) -> dict[str, DeclaredUser]:
     """Return all users by name: those of etcd-flows, and those of the clients."""
     users = {ROOT: _OWN_USER, OPERATOR_COMMON_NAME: _OWN_USER}
@@ -66,24 +69,11 @@ def declare_users(cluster: Cluster, facts: Mapping[str, HostFacts]) -> dict[str,
     if login := cluster.client_login:
         users[login.user] = _OWN_USER._replace(read_password=login.read_password)
     for name, client in (cluster.clients or {}).items():
-        users[name] = _declare_client_user(name, client)._replace(read_password=_get_password_reader(cluster, name))
+        read_password = partial(resolve_secret, client.password) if client.password else None
+        users[name] = _declare_client_user(name, client)._replace(read_password=read_password)
         if name == API_SERVER_CLIENT:
             users[_KUBEADM_API_SERVER] = _declare_client_user(name, client)
     return users
-
-
-def _get_password_reader(cluster: Cluster, name: str) -> Callable[[], Secret] | None:
-    """A password that the current cluster file has, and this one lacks or has replaced, counts as unreadable."""
-    status, setting = cluster.file_status, f"{name_entry('clients', name)}.password"
-    current_digests = status.history.get_current(setting)
-    if status.is_outdated_in("clients") and current_digests not in ({UNSET}, {status.file.get(setting)}):
-        return partial(_refuse_outdated_password, setting)
-    reference = (cluster.clients or {})[name].password
-    return partial(resolve_secret, reference) if reference else None
-
-
-def _refuse_outdated_password(setting: str) -> Secret:
-    raise InputError(f"this cluster file lacks the current value of {setting}", remedy="get the current cluster file")
 
 
 def declare_host_users(cluster: Cluster, host: Host, facts: HostFacts | None) -> dict[str, DeclaredUser]:

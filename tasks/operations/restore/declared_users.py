@@ -11,8 +11,9 @@ from functools import cache, partial
 from typing import NamedTuple
 
 from tasks.base.config.secrets import Secret
+from tasks.base.config.setting_history import FileStatus
 from tasks.base.messages import Command, Message, Wording
-from tasks.data.clients.current_clients import keep_current_clients
+from tasks.data.clients.current_clients import keep_current_clients, omit_ended_access
 from tasks.data.clients.declared_users import UserChanges, diff_users
 from tasks.data.clients.issued_certificates import read_issued_certificates
 from tasks.data.clients.stored_users import encode_auth_buckets, read_stored_setup
@@ -37,11 +38,12 @@ def plan_restored_users(
     state: ClusterState, source: RestoreSource, previous_auth: PreviousAuth | None
 ) -> RestoredUsers:
     """Compare the data with ``clients``; without that section, or without a difference, no bucket is replaced."""
-    if state.cluster.clients is None and not state.cluster.file_status.is_outdated_in("clients"):
-        return RestoredUsers({}, ())
+    cluster, contents = keep_current_clients(state.cluster), source.contents
+    if cluster.clients is None:
+        is_outdated = "clients" in cluster.file_status.outdated
+        return _plan_unmanaged_users(cluster.file_status, source) if is_outdated else RestoredUsers({}, ())
     with BoltFile(source.database.path) as file:
         current = read_stored_setup(file)
-    cluster, contents = keep_current_clients(state.cluster, current), source.contents
     state = replace(state, cluster=cluster)
     stored_hashes = dict(contents.password_users)
     read_previous = cache(partial(read_previous_users, state, source, previous_auth))
@@ -68,6 +70,19 @@ def plan_restored_users(
     if changes.is_empty and hashes == stored_hashes:
         return RestoredUsers({}, tuple(notes))
     return RestoredUsers(encode_auth_buckets(changes.target, hashes, max(contents.auth_revision, 1) + 1), tuple(notes))
+
+
+def _plan_unmanaged_users(status: FileStatus, source: RestoreSource) -> RestoredUsers:
+    """It is unknown whether the users are managed, so the restore only takes ended access away."""
+    with BoltFile(source.database.path) as file:
+        stored = read_stored_setup(file)
+    target, contents = omit_ended_access(status, stored), source.contents
+    state = "on, with its passwords" if stored.is_enabled else "OFF"
+    note = f"the copies of the cluster file disagree on `clients`, so authentication stays as in this data: {state}"
+    if target == stored:
+        return RestoredUsers({}, (note,))
+    buckets = encode_auth_buckets(target, dict(contents.password_users), max(contents.auth_revision, 1) + 1)
+    return RestoredUsers(buckets, (note, "the restore will remove the access that `clients` no longer has"))
 
 
 def _list_changes(state: ClusterState, changes: UserChanges) -> Iterator[str]:

@@ -14,6 +14,7 @@ from tasks.base.config.current_cluster import use_cluster
 from tasks.base.output.progress import report_if_slow, report_phase
 from tasks.base.overrides import Override
 from tasks.base.run import task
+from tasks.data.clients.current_clients import keep_current_clients
 from tasks.data.cluster.fencing import members_outside_cluster_file
 from tasks.data.cluster.inspect import refresh_state
 from tasks.data.cluster.member_status import get_current_statuses, hosts_with_running_member
@@ -101,7 +102,7 @@ def prepare_restore(state: ClusterState, source: RestoreSource, request: Restore
         SnapshotError: There is not enough disk space on the worker.
     """
     release = release_for_snapshot(state.cluster.release, source.original.version)
-    cluster = resolve_etcd_version(state.cluster, state.facts, release.version)
+    cluster = keep_current_clients(resolve_etcd_version(state.cluster, state.facts, release.version))
     state = replace(state, cluster=replace(cluster, restore=select_hooks(cluster, request)))
     check_source_allowed(state, source, request)
     previous_auth = None if request.clone else find_previous_auth(state, source)
@@ -115,8 +116,9 @@ def prepare_restore(state: ClusterState, source: RestoreSource, request: Restore
     planned_at = request.approval_asked_at or time.time()
     revoked_ttl = choose_revoked_ttl(request.leases, source, state.facts.values(), planned_at)
     edits = plan_database_changes(source.contents, revoked_ttl, names, login=cluster.client_login)
-    if cluster.clients is not None or users.buckets:  # they include ours; an outdated file may lack `clients`
-        edits = replace(edits, admins=(), password_admin=None, buckets=users.buckets)
+    edits = replace(edits, buckets=users.buckets)
+    if cluster.clients is not None:  # they include ours
+        edits = replace(edits, admins=(), password_admin=None)
     file, excerpt = write_restored_files(cluster, source.database, edits, scratch)
     revision = edits.revision if edits.deleted_keys else source.contents.last_record
     if not request.creates_cluster and Override.OLD_ENCRYPTION_KEY not in request.accept:

@@ -26,7 +26,7 @@ from tasks.data.cluster.state import ClusterState
 from tasks.data.snapshots.bundle.current_file import judge_cluster_file
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import EtcdFlowsError, Refused
-from tasks.machines.etcd.users import AuthSetup
+from tasks.machines.etcd.users import READ, AuthSetup
 from tasks.machines.hosts.env_file import parse_env_file
 from tasks.machines.hosts.history_file import history_file_path
 from tasks.machines.install.config import render_config_files
@@ -153,7 +153,11 @@ def test_flows_refuse_the_setting_or_keep_the_current_value(
         assert kept.pki.ca_key in ("operator", current.pki.ca_key)
         earlier_access = compute_access(earlier, AuthSetup())
         access = compute_access(current, earlier_access)
-        assert compute_access(keep_current_clients(kept, access), access) == access
+        restored = compute_access(keep_current_clients(kept), access)
+        assert all(roles <= access.users[name] for name, roles in restored.users.items())
+        for role, permissions in restored.roles.items():
+            assert all(granted.kind == READ or granted in access.roles[role] for granted in permissions)
+            assert {granted.key for granted in permissions} <= {granted.key for granted in access.roles.get(role, ())}
 
         changes_members = list_member_settings(earlier) != list_member_settings(current)
         if changes_members or section in ("clients", "pki"):

@@ -75,13 +75,43 @@ def test_access_that_the_file_does_not_show_is_restored_only_from_the_newest_use
     assert ("gone-etcdctl" in users.roles, "remove the user gone-etcdctl" in notes) == (False, True)
 
 
-def test_a_file_from_before_clients_revives_no_removed_client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    texts = ("clients: {app: {admin: true}, guest: {admin: true}}", "clients: {app: {admin: true}}", "")
-    *used, outdated = (load_cluster_text(MINIMAL + text).with_version("3.6.16") for text in texts)
+def use_files(*texts: str) -> tuple[list[Cluster], Cluster]:
+    """Return the files that the history knows, and the last one, which is compared with it."""
+    *used, last = (load_cluster_text(MINIMAL + text).with_version("3.6.16") for text in texts)
     history = SettingHistory()
     for cluster in used:
         history = judge_cluster_file(cluster, history).record([""])
-    outdated = replace(outdated, file_status=judge_cluster_file(outdated, history))
+    return used, replace(last, file_status=judge_cluster_file(last, history))
+
+
+def test_a_history_that_is_older_than_the_file_revives_no_access(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("NEW", "new password")
+    (earlier,), cluster = use_files(
+        "clients: {app: {admin: true, password: 'env:OLD'}, guest: {admin: true}}",
+        "clients: {app: {prefixes: [/app], password: 'env:NEW'}, new: {admin: true}}",
+    )
+    users, notes = restore_users(earlier, cluster, None, tmp_path)
+    assert {"app", "guest", "new"} & users.roles.keys() == {"app", "new"}
+    assert "root" not in users.roles["app"]
+    assert (users.hashes["app"] != b"hash", "LOCKED" in notes) == (True, False)
+
+
+def test_a_copy_with_clients_that_were_dropped_since_only_takes_access_away(tmp_path: Path) -> None:
+    text = "clients: {app: {admin: true, password: 'env:UNSET_PASSWORD'}}"
+    used, outdated = use_files(text.replace("{app", "{guest: {admin: true}, app"), "", text)
+    users, _ = restore_users(used[0], outdated, None, tmp_path)
+    assert (users.hashes, "root" in users.roles["app"], "guest" in users.roles) == ({"app": b"hash"}, True, False)
+
+    path = create_empty_database(tmp_path / "open.db")
+    source = make_source(path=path, contents=read_database_contents(path))
+    assert not plan_restored_users(build_cluster_state(outdated, {}, {}, {}, (), ()), source, None).buckets
+
+
+def test_a_file_from_before_clients_revives_no_removed_client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    texts = ("clients: {app: {admin: true}, guest: {admin: true}}", "clients: {app: {admin: true}}", "")
+    used, outdated = use_files(*texts)
     path = create_empty_database(tmp_path / "snapshot.db")
     setup = diff_users(used[0], {}, AuthSetup(), lambda *_: "none").target
     edit_database(path, DatabaseEdits(buckets=encode_auth_buckets(setup, {}, REVISION)))

@@ -270,16 +270,15 @@ def edit_database(path: Path, edits: DatabaseEdits) -> None:
     with BoltFile(path) as file:
         auth = [(key, b"\x00" if key == b"authEnabled" else value) for key, value in file.items(b"auth")]
         leases = [(key, value) for key, value in file.items(b"lease") if f"{_decode_uint64(key):x}" not in revoked]
-        users = dict(file.items(b"authUsers"))
+        users = dict(edits.buckets.get(b"authUsers") or file.items(b"authUsers"))
     admins = {name.encode(): _encode_root_user(name.encode(), b"") for name in edits.admins}
     if admin := edits.password_admin:
         admins[admin.name.encode()] = _encode_root_user(admin.name.encode(), admin.password_hash)
     with BoltEditor(path) as editor:
         if edits.disable_auth:
             editor.replace(b"auth", auth)
-        if admins:
-            editor.replace(b"authUsers", sorted((users | admins).items()))
-        for bucket, items in edits.buckets.items():
+        users_bucket = {b"authUsers": sorted((users | admins).items())} if admins else {}
+        for bucket, items in {**edits.buckets, **users_bucket}.items():
             editor.replace(bucket, items)
         if edits.clear_alarms:
             editor.replace(b"alarm", [])
