@@ -8,6 +8,7 @@ In a checkout, also: ``flows/bootstrap_cluster.py:bootstrap_cluster``
 """
 
 from collections.abc import Collection, Mapping
+from contextlib import nullcontext
 from dataclasses import replace
 
 from flows.bootstrap_control_plane import bootstrap_control_plane
@@ -18,7 +19,13 @@ from flows.reports.restore import RestoreReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
-from flows.runtime.outdated_file import judge_file, keep_current_settings, record_file_on_hosts, warn_if_outdated
+from flows.runtime.outdated_file import (
+    judge_file,
+    keep_current_settings,
+    record_before_changes,
+    record_file_on_hosts,
+    warn_if_outdated,
+)
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message, Options
 from tasks.base.run import task
@@ -108,11 +115,13 @@ def apply_cluster_file(state: ClusterState, file_version: str, options: Bootstra
         return report_bootstrap_plan(plan, findings)
     check_preflight_passed(findings)
 
+    confirmed_sections, lock = [""] if is_confirmed else [], cluster_lock(state.cluster, FLOW)
+    record = nullcontext if options.from_snapshot else record_before_changes(state, confirmed_sections)
     # Locks the hosts, plans again, and runs the phases.
     with checks.advising_if_members_fail(state):
-        outcome = apply_plan(state.cluster, plan, cluster_lock(state.cluster, FLOW), compute_plan)
+        outcome = apply_plan(state.cluster, plan, lock, compute_plan, while_applying=record)
     if not options.from_snapshot:
-        record_file_on_hosts(state, [""] if is_confirmed else [])
+        record_file_on_hosts(state, confirmed_sections)
     return report_bootstrap(state, plan, findings, outcome)
 
 

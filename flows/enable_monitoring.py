@@ -14,7 +14,7 @@ from flows.reports.common import PlanModel
 from flows.reports.monitoring import MonitoringReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.cluster_flow import cluster_flow
-from flows.runtime.outdated_file import check_file_is_current, record_file_on_hosts
+from flows.runtime.outdated_file import check_file_is_current, record_before_changes, record_file_on_hosts
 from tasks.base.config.cluster import Cluster
 from tasks.data.clients.live_users import is_auth_enabled
 from tasks.data.clients.metrics_access import check_prometheus_cannot_write
@@ -98,7 +98,13 @@ def switch_on_metrics(state: ClusterState, plan: Plan) -> None:
     cluster = state.cluster
     authority = load_ca_without_key(cluster)
     lock = cluster_lock(cluster, FLOW)
-    apply_plan(cluster, plan, lock, lambda facts: plan_member_metrics(refresh_state(state, facts), FLOW, authority))
+    apply_plan(
+        cluster,
+        plan,
+        lock,
+        lambda facts: plan_member_metrics(refresh_state(state, facts), FLOW, authority),
+        while_applying=record_before_changes(state),
+    )
 
 
 def plan_monitoring(changes: MonitoringChanges) -> Plan:

@@ -15,7 +15,7 @@ from flows.reports.common import PlanModel
 from flows.reports.upgrade import UpgradeReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.cluster_flow import cluster_flow
-from flows.runtime.outdated_file import check_file_is_current, record_file_on_hosts
+from flows.runtime.outdated_file import check_file_is_current, record_before_changes
 from tasks.base.config.cluster import Cluster
 from tasks.base.overrides import Override
 from tasks.data.cluster.facts import add_lost_host_remedies, raise_host_errors
@@ -67,8 +67,8 @@ def upgrade_cluster(cluster: Cluster, options: UpgradeCluster) -> UpgradeReport:
         cluster_lock(cluster, FLOW),
         lambda facts: plan_upgrade(refresh_state(state, facts), options.accept),
         fetch_releases=fetch_releases,
+        while_applying=record_before_changes(state),
     )
-    record_file_on_hosts(state)
     verify_and_publish_members(cluster)
     return UpgradeReport(plan=PlanModel.from_plan(plan), applied=True, version=cluster.release.version)
 

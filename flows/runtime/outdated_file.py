@@ -1,8 +1,8 @@
 """What flows that change hosts do about an outdated cluster file, and how they make a file the current one."""
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from concurrent.futures import wait
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 
@@ -76,8 +76,21 @@ def check_file_is_current(state: ClusterState, *sections: str) -> ClusterState:
     return state
 
 
+def record_before_changes(
+    state: ClusterState, confirmed_sections: Collection[str] = ()
+) -> Callable[[object], AbstractContextManager[object]]:
+    """For ``while_applying``: record the file first, so that an earlier copy can't undo an interrupted change."""
+
+    def record(_context: object) -> AbstractContextManager[object]:
+        if state.current_timeline_number:  # until there is a cluster, each file is only an attempt
+            record_file_on_hosts(state, confirmed_sections)
+        return nullcontext()
+
+    return record
+
+
 def record_file_on_hosts(state: ClusterState, confirmed_sections: Collection[str] = ()) -> None:
-    """Make a file that was applied the current one, unless it is outdated; the next backup tells the stores.
+    """Make a file that is applied the current one, unless it is outdated; the next backup tells the stores.
 
     The encryption is left to backups, so that no confirmation here brings a retired key back. A failure is a warning.
     """

@@ -261,6 +261,7 @@ class Cluster:
     source: Path | None = field(default=None, compare=False)
     # The digests of the file's settings, which stay as they are when a flow replaces other fields.
     shared_settings: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)
+    settings_with_defaults: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)
     # Whether the file is outdated; it is not, until a flow has read the hosts or the stores and has replaced this.
     file_status: FileStatus = field(default_factory=FileStatus, compare=False, repr=False)
 

@@ -190,6 +190,7 @@ class ClusterResolver:
             monitoring_host=self._resolve_monitoring_host(file.monitoring) if file.monitoring else None,
             source=source,
             shared_settings=list_shared_settings(file),
+            settings_with_defaults=list_shared_settings(file, with_defaults=True),
         )
 
     def _list_receivers(self) -> tuple[AlertReceiver, ...]:

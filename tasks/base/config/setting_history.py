@@ -12,20 +12,28 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 
-from tasks.base.config.shared_settings import PRESENT, compute_digest, name_entry
+from tasks.base.config.shared_settings import PRESENT, compute_digest, name_entry, name_item
 
 #: The digest of a setting that has its default, or of an entry or an item that does not exist.
 UNSET = "-"
 ENCRYPTION = "snapshots.encryption"
 RECIPIENTS = f"{ENCRYPTION}.recipients"
+#: Stands for the key of unencrypted backups: once they are encrypted, plain data is retired like a key.
+PLAIN_DATA = "none"
 #: The sections from which the members get their settings and users.
 MEMBER_SECTIONS = ("hosts", "etcd", "pki", "clients", "monitoring")
+#: No store gets these: ``etcd.extra`` may have secrets, and new hosts have no monitoring that a file could revert.
+_HOST_SECTIONS = ("etcd.extra", "monitoring")
 
-_LINE = re.compile(r"([0-9]{1,9}):([-+]|[0-9a-f]{12}):([\w.@%#~\[\]-]{1,400})", re.ASCII)
+#: No confirmation could replace a value of this generation, so its setting is no longer compared.
+_LAST_GENERATION = 10**18 - 1
+_LINE = re.compile(r"([0-9]{1,18}):([-+]|[0-9a-f]{12}):([\w.@%#~\[\]-]{1,400})", re.ASCII)
 #: Each manifest has the lines, and is limited to 1 MiB. A history that would be larger stays as it is.
 _MAX_HISTORY_BYTES = 400_000
-#: The entries of lists that no earlier file can have had empty. If all are new, the list was replaced, not reverted.
-_REPLACEABLE_ENTRY = re.compile(rf"(snapshots\.stores)\[[^]]*\]|({re.escape(RECIPIENTS)})#.*")
+#: No earlier file can have had no stores. If all are new, the list was replaced, not reverted.
+_STORE_ENTRY = re.compile(r"snapshots\.stores\[[^]]*\]")
+#: Items of this list are no settings: each says that a set of recipients was used, or that a signer has used one.
+_USES = f"{ENCRYPTION}.uses"
 #: The settings by which backups are deleted.
 _RETENTION = re.compile(r"snapshots\.(continuous\.keep|(stores\[[^]]*\]\.)?retention\..*)")
 #: Which hosts there are is decided by etcd's member list.
@@ -40,6 +48,16 @@ def is_in_sections(name: str, sections: Iterable[str]) -> bool:
     return any(re.match(rf"{re.escape(section)}($|[.#\[])", name) or not section for section in sections)
 
 
+def list_key_uses(names: Iterable[str], signer: str) -> dict[str, str]:
+    """Return what a backup adds to the history to say who has used the recipients among these settings."""
+    keys = sorted(name for name in names if is_in_sections(name, [RECIPIENTS]))
+    return dict.fromkeys([_name_use(*keys), *(_name_use(signer, key) for key in keys if signer)], PRESENT)
+
+
+def _name_use(*words: str) -> str:
+    return name_item(_USES, " ".join(words))
+
+
 @dataclass(frozen=True)
 class FileSettings:
     """One copy of a cluster file.
@@ -48,11 +66,15 @@ class FileSettings:
         digests: See :func:`~tasks.base.config.shared_settings.list_shared_settings`.
         copy_id: Distinguishes it from other copies.
         unknown_sections: Those about which it says nothing, such as ``etcd`` in a file with ``endpoints``.
+        with_defaults: Like ``digests``, and with the defaults: an earlier release may have recorded one as a value.
+        signer: The public key with which its machine signs; empty if it has none.
     """
 
     digests: Mapping[str, str]
     copy_id: str = ""
     unknown_sections: tuple[str, ...] = ()
+    with_defaults: Mapping[str, str] = field(default_factory=dict)
+    signer: str = ""
 
     def get(self, name: str) -> str:
         """Return the digest of a setting."""
@@ -64,7 +86,7 @@ class FileSettings:
         if any(self.get(parent) not in (UNSET, PRESENT) for parent in parents):
             return False
         entries = (name[: match.start() + 1] for match in re.finditer(r"\]\.", name))
-        is_unknown = _HOST_ENTRY.fullmatch(name) or is_in_sections(name, (_COPIES, *self.unknown_sections))
+        is_unknown = _HOST_ENTRY.fullmatch(name) or is_in_sections(name, (_COPIES, _USES, *self.unknown_sections))
         return not is_unknown and all(entry in self.digests for entry in entries)
 
 
@@ -77,6 +99,11 @@ class SettingHistory:
     def __or__(self, other: SettingHistory) -> SettingHistory:
         """Merge the histories of two places."""
         return SettingHistory(self.lines | other.lines)
+
+    def list_lines_for_stores(self) -> tuple[str, ...]:
+        """Return the lines that a manifest gets; whoever can read the store can read them."""
+        names = (name for name in self.generations if not is_in_sections(name, _HOST_SECTIONS))
+        return tuple(sorted(_format_lines({name: self.generations[name] for name in names})))
 
     @cached_property
     def generations(self) -> dict[str, dict[str, int]]:
@@ -95,18 +122,21 @@ class SettingHistory:
     def list_changes(self, file: FileSettings) -> list[str]:
         """Return the settings in which a file differs from the current values."""
         names = sorted(self.generations.keys() | file.digests.keys())
-        return [name for name in names if file.covers(name) and self.get_current(name) != {file.get(name)}]
+        return [
+            name
+            for name in names
+            if file.covers(name)
+            and not self.get_current(name) <= {file.get(name), file.with_defaults.get(name)}
+            and _LAST_GENERATION not in self.generations.get(name, {}).values()
+        ]
 
     def with_values(self, digests: Mapping[str, str], copy_id: str = "") -> SettingHistory:
         """Return the history in which these values are the current ones, and are known to this copy."""
         generations = {name: dict(values) for name, values in self.generations.items()}
-        # The first recipients get generation 0: there has been no encrypted backup without them.
-        has_recipients = any(is_in_sections(name, [RECIPIENTS]) for name in generations)
         for name, digest in digests.items():
             if self.get_current(name) != {digest}:
                 values = generations.setdefault(name, {})
-                is_first = not has_recipients and is_in_sections(name, [RECIPIENTS])
-                values[digest] = 0 if is_first else max(values.values(), default=0) + 1
+                values[digest] = min(max(values.values(), default=0) + 1, _LAST_GENERATION)
         copies = {name: generations.pop(name) for name in list(generations) if is_in_sections(name, [_COPIES])}
         if retention := SettingHistory(frozenset(_format_lines(generations))).retention_digest:
             names = [name for name in sorted(copies) if retention in copies[name]][:_MAX_COPIES]
@@ -167,6 +197,8 @@ class FileStatus:
         digests = {
             name: self.file.get(name) for name in changes if is_current or is_in_sections(name, confirmed_sections)
         }
+        if self.file.covers(ENCRYPTION) and (is_current or is_in_sections(ENCRYPTION, confirmed_sections)):
+            digests |= list_key_uses(self.file.digests, self.file.signer) if ENCRYPTION in self.file.digests else {}
         return self.history.with_values(digests, self.file.copy_id if is_current else "")
 
 
@@ -174,13 +206,12 @@ def compare_with_history(file: FileSettings, history: SettingHistory) -> FileSta
     """Decide whether a cluster file is outdated. A value that no run has had before is an edit, and is not."""
     earlier, contradicted = set[str](), set[str]()
     knows_retention = history.retention_digest in history.generations.get(name_entry(_COPIES, file.copy_id), {})
-    replaced_lists = _list_replaced_lists(file, history)
+    removals = _list_deliberate_removals(file, history)
     for name in history.list_changes(file):
         digest, values, current = file.get(name), history.generations.get(name, {}), history.get_current(name)
-        has_always_existed = values == {PRESENT: 0}
         if len(current) > 1:
             contradicted.add(name)
-        elif digest == UNSET and (has_always_existed or _get_list_name(name) in replaced_lists):
+        elif digest == UNSET and name in removals:
             continue
         elif digest == UNSET or digest in values:
             earlier.add(name)
@@ -189,14 +220,22 @@ def compare_with_history(file: FileSettings, history: SettingHistory) -> FileSta
     return FileStatus(file, history, frozenset(earlier), frozenset(contradicted))
 
 
-def _get_list_name(name: str) -> str:
-    match = _REPLACEABLE_ENTRY.fullmatch(name)
-    return match[1] or match[2] if match else ""
+def _list_deliberate_removals(file: FileSettings, history: SettingHistory) -> set[str]:
+    """The stores and recipients that a file may lack without being an earlier copy.
 
-
-def _list_replaced_lists(file: FileSettings, history: SettingHistory) -> set[str]:
-    with_known_entries = {_get_list_name(name) for name in file.digests if name in history.generations}
-    return set(map(_get_list_name, file.digests)) - with_known_entries - {""}
+    A key that has leaked must be retired at once. Only a return to an earlier set of keys, on a machine that has
+    never used the missing one, is taken for a copy from before that key was added.
+    """
+    known, removals = history.generations.keys(), set[str]()
+    stores = set(filter(_STORE_ENTRY.fullmatch, file.digests))
+    if stores and stores.isdisjoint(known):
+        removals.update(filter(_STORE_ENTRY.fullmatch, known))
+    if ENCRYPTION in file.digests:
+        is_new_set = known.isdisjoint(list_key_uses(file.digests, ""))
+        keys = (name for name in known if is_in_sections(name, [RECIPIENTS]))
+        removals.update(key for key in keys if is_new_set or _name_use(file.signer, key) in known)
+        removals.add(name_item(RECIPIENTS, PLAIN_DATA))
+    return removals
 
 
 def _format_names(names: Collection[str]) -> str:

@@ -70,7 +70,8 @@ def find_recovery_bundle(
     files, outdated = dict(bundle.files), f"{selected.id} was taken with an outdated cluster file"
     earlier = [entry for entry in entries if entry.taken_at <= selected.taken_at and entry.manifest.has_bundle]
     current = next((entry for entry in earlier if not entry.manifest.has_outdated_file), None)
-    if current and selector == "latest":
+    # A file with a further recipient may be the one that encrypts for someone who has left.
+    if current and selector == "latest" and set(current.manifest.recipients) <= set(selected.manifest.recipients):
         try:
             files["cluster.yaml"] = _open_bundle(repository, keys, current, entries)[1].files.get("cluster.yaml", b"")
             emit("warning", f"{outdated}, so the cluster file is that of {current.id}")

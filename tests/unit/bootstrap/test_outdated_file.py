@@ -37,18 +37,20 @@ from tasks.operations.backup import pruning
 from tasks.operations.shared_steps.users import UserPlan
 from tests.support.config.schema_edits import SETTINGS, make_two_files
 from tests.support.hosts.simulation import SimulatedHosts, bare_host_facts
-from tests.support.members.bootstrap_plans import new_hosts
+from tests.support.members.bootstrap_plans import new_hosts, plan_heartbeat_change
 from tests.support.snapshots.store_builder import TRUSTED, add_stored_snapshot
 
 __all__ = ["new_hosts"]
 pytestmark = pytest.mark.slow
 
-#: What belongs to one machine; what the members report; and the name, by which the stores are found.
+#: What belongs to one machine; credentials; what the members report; and the name, by which the stores are found.
 NOT_COMPARED = re.compile(
     r"""(.*\.)?(ssh|release|retries|client_certificate|client_login)\..*
     |.*\.(directory|state_dir|textfile_directory|textfile_target|rules|ca|connection)
     |endpoints|.*\.(s3|azure)\.(endpoint|region|style|profile|\w+_token|(access|secret|account)_key)
     |pki\.(shared|passphrase)|snapshots\.(encryption\.(identity|copied_keys)|signing\.private_key)
+    |.*\.(url|secret_url|token|key|secrets|(email|grafana)\.password)
+    |.*\.(command|channel|to|sender|server)  # free text that is always set
     |etcd\.(version|existing|client_scheme|peer_scheme|start_timeout)|hosts\.name|name""",
     re.VERBOSE,
 )
@@ -186,6 +188,30 @@ def test_a_confirmation_of_something_else_names_the_outdated_settings_that_it_co
     assert "snapshots.retention.last" in str(refusal.value)
     confirmed = confirm_risks(state, plan, BootstrapCluster(confirm="prod-a", **NO_OPTIONS))
     assert "snapshots.retention.last" in str(confirmed.notes[0])
+
+
+def test_a_change_is_recorded_before_its_first_step(
+    new_hosts: Callable[..., SimulatedHosts], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hosts, written, module = new_hosts(), list[SettingHistory](), import_module("flows.bootstrap_cluster")
+    plan, (earlier, current) = plan_heartbeat_change(hosts), list_file_pairs("etcd.heartbeat_ms")[0]
+    state = hosts.inspect()
+    state = replace(state, cluster=replace(state.cluster, file_status=judge_cluster_file(current, record(earlier))))
+
+    def interrupt(*_: object, while_applying: Callable[[None], Any] = nullcontext) -> None:
+        with while_applying(None):
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(module, "apply_plan", interrupt)
+    monkeypatch.setattr(module, "plan_bootstrap", lambda *_: plan)
+    monkeypatch.setattr(module, "refresh_state", lambda *_: state)
+    monkeypatch.setattr(module, "inspect_users", lambda _: UserPlan(()))
+    monkeypatch.setattr(module, "check_needs", lambda *_, **__: None)
+    monkeypatch.setattr(module.checks, "run_preflight_for_plan", lambda *_: ())
+    monkeypatch.setattr(outdated_file, "write_host_history", lambda _host, history: written.append(history))
+    with Run(), pytest.raises(KeyboardInterrupt):
+        module.apply_cluster_file(state, state.cluster.release.version, BootstrapCluster(**NO_OPTIONS))
+    assert [judge_cluster_file(earlier, history).earlier for history in written] == [{"etcd.heartbeat_ms"}] * 3
 
 
 def plan_flow(name: str, state: ClusterState, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> str:

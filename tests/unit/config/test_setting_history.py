@@ -3,6 +3,8 @@
 import pytest
 
 from tasks.base.config.setting_history import FileSettings, FileStatus, SettingHistory, compare_with_history
+from tasks.base.config.shared_settings import compute_digest
+from tasks.data.snapshots.bundle.current_file import judge_cluster_file
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text
 
 QUOTA, OTHER_QUOTA = "etcd: {quota: 4GiB}\n", "etcd: {quota: 6GiB}\n"
@@ -15,6 +17,10 @@ def keep(count: int) -> str:
 
 def with_stores(*names: str) -> str:
     return f"snapshots: {{stores: [{', '.join(f'{{name: {name}, directory: /{name}}}' for name in names)}]}}\n"
+
+
+def with_token(reference: str) -> str:
+    return f"receivers: [{{name: chat, webhook: {{url: 'https://example.com', token: '{reference}'}}}}]\n"
 
 
 def judge(text: str, history: SettingHistory) -> FileStatus:
@@ -51,6 +57,7 @@ def use(*texts: str) -> SettingHistory:
             [TWO_CLIENTS], TWO_CLIENTS.replace("/b", "/c"), "earlier values of clients[guest].prefixes", id="item"
         ),
         pytest.param([TWO_CLIENTS], TWO_CLIENTS.replace("/a, /b", "/b, /a"), "", id="order"),
+        pytest.param([with_token("env:TOKEN"), with_token("file:token")], with_token("env:TOKEN"), "", id="credential"),
         pytest.param([with_stores("a")], with_stores("b"), "", id="all stores are replaced"),
         pytest.param([with_stores("a", "b")], with_stores("a", "c"), "earlier values of snapshots.stores[b]", id="one"),
         pytest.param([keep(100)], keep(3), "", id="retention is edited twice"),
@@ -89,3 +96,20 @@ def test_a_history_does_not_grow_with_its_use_and_has_no_values() -> None:
 def test_lines_of_other_releases_and_damaged_ones_are_ignored() -> None:
     history = use(QUOTA) | SettingHistory(frozenset({"ab" * 32, "9:+:\x1b[2J", "x:-:etcd.quota", ""}))
     assert not judge(QUOTA, history).outdated
+
+
+@pytest.mark.parametrize("is_pinned", [True, False])
+def test_a_value_that_has_become_the_default_is_still_the_current_one(is_pinned: bool) -> None:
+    text, name = "monitoring: {host: {machine: a}}", "monitoring.prometheus.version"
+    monitoring = load_cluster_text(MINIMAL + text).monitoring
+    assert monitoring
+    version = monitoring.prometheus.version
+    history = use(text).with_values({name: compute_digest(f"{name}={version}")})  # as an earlier release has done
+    text = text.replace("{host", f"{{prometheus: {{version: {version}}}, host") if is_pinned else text
+    assert not judge_cluster_file(load_cluster_text(MINIMAL + text), history).outdated
+
+
+@pytest.mark.parametrize("generation", [10**9 - 1, 10**18 - 2, 10**18 - 1, 10**18])
+def test_a_record_of_any_generation_can_be_confirmed_away(generation: int) -> None:
+    history = use(QUOTA) | SettingHistory(frozenset({f"{generation}:{'a' * 12}:etcd.quota"}))
+    assert not judge(QUOTA, history | judge(QUOTA, history).record([""])).outdated

@@ -163,6 +163,19 @@ def test_an_outdated_file_is_recovered_with_a_warning_if_the_bundle_with_the_cur
     assert advice.endswith("review it before you use it")
 
 
+def test_no_earlier_file_is_recovered_that_has_a_key_which_the_newest_backup_lacks(
+    lost_cluster: Cluster, store: DirectoryStore
+) -> None:
+    kept, leaked = "age1kept", "age1leaked"
+    add_snapshot_with_bundle(lost_cluster, store, encryption="age", recipients=(kept, leaked))
+    add_snapshot_with_bundle(lost_cluster, store, 1, encryption="age", recipients=(kept,), has_outdated_file=True)
+    events = list[ProgressEvent]()
+    with subscribe_to_progress(events.append):
+        find_recovery_bundle(read_repository(lost_cluster, {store.name: store}, TRUSTED), KEYS, "latest")
+    (warning,) = (str(event.text) for event in events if event.kind == "warning")
+    assert warning.endswith("review it before you use it")
+
+
 def test_unencrypted_backups_have_no_bundle(lost_cluster: Cluster, store: DirectoryStore) -> None:
     add_stored_snapshot(store, YESTERDAY)
     with pytest.raises(InputError, match="has no recovery bundle, and no older snapshot has one"):

@@ -7,8 +7,8 @@ import pyrage
 import pytest
 import yaml
 
+from tasks.base.config.setting_history import PLAIN_DATA
 from tasks.data.snapshots.bundle.current_file import (
-    PLAIN_DATA,
     judge_cluster_file,
     list_retired_keys,
     read_store_history,

@@ -14,6 +14,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.config.setting_history import (
     ENCRYPTION,
     MEMBER_SECTIONS,
+    PLAIN_DATA,
     RECIPIENTS,
     UNSET,
     FileSettings,
@@ -21,6 +22,7 @@ from tasks.base.config.setting_history import (
     SettingHistory,
     compare_with_history,
     is_in_sections,
+    list_key_uses,
 )
 from tasks.base.config.shared_settings import PRESENT, compute_digest, name_item
 from tasks.base.messages import Command, Message
@@ -39,8 +41,6 @@ from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.manifests import list_manifest_ids, parse_manifest
 from tasks.errors import EtcdFlowsError, ManifestError, StoreCorrupt, StoreMissing
 
-#: Stands for the key of unencrypted backups: once they are encrypted, plain data is retired like a key.
-PLAIN_DATA = "none"
 #: So many of the newest manifests are read to find one with a history.
 _MAX_MANIFEST_READS = 4
 
@@ -79,7 +79,7 @@ def _read_file_settings(cluster: Cluster) -> FileSettings:
         signer = format_public_key(key) if (key := load_signing_key(cluster)) else ""
     # Without the directory: the service gets the file and the signing key, but keeps them elsewhere.
     copy_id = compute_digest(f"{signer} {cluster.source.name if cluster.source else ''}")
-    return FileSettings(digests, copy_id, tuple(unknown_sections))
+    return FileSettings(digests, copy_id, tuple(unknown_sections), cluster.settings_with_defaults, signer)
 
 
 def _list_encryption_settings(recipients: Collection[str]) -> dict[str, str]:
@@ -120,7 +120,8 @@ def extract_history(backups: Iterable[SignedManifest | CatalogEntry]) -> Setting
         is_new = bool(manifest.recipients) and frozenset(digests) not in used_sets
         if not recorded or manifest.id > recorded[-1].id:
             dropped = set[str]().union(*used_sets) if is_new else names_by_signer[signer]
-            history = history.with_values(dict.fromkeys(dropped, UNSET) | digests)
+            uses = list_key_uses(digests, signer) if manifest.recipients else {}
+            history = history.with_values(dict.fromkeys(dropped, UNSET) | digests | uses)
         used_sets.add(frozenset(digests))
         names_by_signer[signer] |= digests.keys()
     return history

@@ -4,14 +4,7 @@ from collections.abc import Collection
 from dataclasses import replace
 
 from tasks.base.config.cluster import Cluster
-from tasks.base.config.setting_history import (
-    ENCRYPTION,
-    RECIPIENTS,
-    FileStatus,
-    SettingHistory,
-    compare_with_history,
-    is_in_sections,
-)
+from tasks.base.config.setting_history import ENCRYPTION, SettingHistory, compare_with_history
 from tasks.base.overrides import Override
 from tasks.data.snapshots.bundle.current_file import judge_cluster_file, list_retired_keys
 from tasks.data.snapshots.capture.withheld_uploads import check_no_retired_keys, read_history_for_upload
@@ -52,7 +45,7 @@ class HistoryWriter:
     def add_history(self, manifest: Manifest, store_name: str) -> Manifest:
         """Return the manifest for a store. If that can't be read, it gets no history, which would hide its own."""
         history, is_outdated = self._decide()
-        lines = tuple(sorted(history.lines)) if store_name in self._histories else ()
+        lines = history.list_lines_for_stores() if store_name in self._histories else ()
         return replace(manifest, setting_history=lines, has_outdated_file=is_outdated)
 
     def _decide(self) -> tuple[SettingHistory, bool]:
@@ -60,15 +53,10 @@ class HistoryWriter:
         if self._accept is None:
             return status.history, bool(status.outdated)
         allows_retired_keys = Override.RETIRED_KEY in self._accept
-        confirmed_sections = [ENCRYPTION] if allows_retired_keys or _retires_key(status) else []
+        # A key that has leaked is retired by the next backup, even while other settings wait for a confirmation.
+        confirmed_sections = [ENCRYPTION] if allows_retired_keys or not status.is_outdated_in(ENCRYPTION) else []
         has_retired_keys = bool(list_retired_keys(status, load_recipients(self._cluster.snapshots)))
         if Override.EARLIER_SETTINGS in self._accept and (allows_retired_keys or not has_retired_keys):
             confirmed_sections = [""]
         history = status.record(confirmed_sections)
         return history, bool(compare_with_history(status.file, history).outdated)
-
-
-def _retires_key(status: FileStatus) -> bool:
-    """A key that has leaked is retired by the next backup, even while other settings wait for a confirmation."""
-    removed = set(status.history.list_changes(status.file)) - status.file.digests.keys()
-    return not status.is_outdated_in(ENCRYPTION) and any(is_in_sections(name, [RECIPIENTS]) for name in removed)

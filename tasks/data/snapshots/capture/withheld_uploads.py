@@ -8,12 +8,11 @@ from collections.abc import Collection, Iterable, Mapping
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.encryption import ENCRYPTION_CHOICE_REMEDY
-from tasks.base.config.setting_history import SettingHistory
+from tasks.base.config.setting_history import PLAIN_DATA, SettingHistory
 from tasks.base.config.snapshots import SnapshotSettings
 from tasks.base.messages import Command, Message
 from tasks.base.overrides import Override
 from tasks.data.snapshots.bundle.current_file import (
-    PLAIN_DATA,
     judge_by_catalogs,
     judge_cluster_file,
     list_retired_keys,
