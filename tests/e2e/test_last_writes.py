@@ -135,6 +135,7 @@ def test_the_deletions_of_a_leader_that_was_cut_off_are_named_and_not_applied(
 
 def test_logs_whose_databases_are_lost_continue_the_backup(cluster: RunningCluster) -> None:
     product, hosts = cluster.product, cluster.hosts
+    product.run_ok("snapshot-backup")  # the next one revokes its lease; neither that nor a grant is a client's write
     backup = product.run_ok("snapshot-backup").json["snapshot"]
     write_keys(hosts[0], "logged", 20)
     directory = data_dir(hosts[0])

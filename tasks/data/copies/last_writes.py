@@ -38,6 +38,7 @@ class LogPosition(NamedTuple):
 
     last_index: int
     term: int
+    witness_ids: frozenset[str] = frozenset()  # the leases of backups that it has
 
 
 class TailObstacle(NamedTuple):
@@ -105,7 +106,7 @@ def list_logged_writes(tail: LogTail, position: LogPosition, obstacle: TailObsta
     ]
     changes_by_index = {
         index: changes
-        for index, changes in read_logged_writes(tail.log, indexes).items()
+        for index, changes in read_logged_writes(tail.log, indexes, position.witness_ids).items()
         if not is_test_write(change.key for change in changes)
     }
     if not changes_by_index:
@@ -122,7 +123,7 @@ def list_logged_writes(tail: LogTail, position: LogPosition, obstacle: TailObsta
 
 def get_log_position(database: Database) -> LogPosition:
     """Return the last entry of a database; stored changes do not advance it."""
-    return LogPosition(database.contents.consistent_index, database.contents.term)
+    return LogPosition(database.contents.consistent_index, database.contents.term, database.contents.witness_ids)
 
 
 def add_last_writes(

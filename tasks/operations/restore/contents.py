@@ -19,7 +19,6 @@ from tasks.base.overrides import Override
 from tasks.data.snapshots.database.contents import DatabaseContents, DatabaseEdits, DatabaseLease
 from tasks.data.snapshots.segments.rebuild import FALLBACK_LEASE_TTL_SECONDS
 from tasks.errors import Refused
-from tasks.machines.etcd.members import WITNESS_TTL_SECONDS
 from tasks.machines.etcd.quota import QUOTA_FULL_RATIO, is_database_full
 from tasks.operations.restore.auth import PreviousAuth
 from tasks.operations.restore.login import describe_login_difference, plan_login_user
@@ -53,7 +52,7 @@ _CONTROL_PLANE_NOTES = (
 
 def list_revoked_leases(contents: DatabaseContents, revoked_ttl: int) -> tuple[DatabaseLease, ...]:
     """The leases that are not restored: those with a TTL of up to ``revoked_ttl`` seconds, and those of backups."""
-    witness_ids = {lease.id for lease in contents.leases if lease.ttl == WITNESS_TTL_SECONDS and not lease.keys}
+    witness_ids = contents.witness_ids
     return tuple(lease for lease in contents.leases if lease.ttl <= revoked_ttl or lease.id in witness_ids)
 
 

@@ -28,7 +28,7 @@ from tasks.data.snapshots.database.bolt_file import PAGE_SIZES, BoltEditor, Bolt
 from tasks.data.snapshots.database.messages import AlarmMember, KeyValue, Lease, User, UserOptions, parse_message
 from tasks.data.snapshots.database.protobuf import read_varint
 from tasks.errors import SnapshotError
-from tasks.machines.etcd.members import AuthStatus
+from tasks.machines.etcd.members import WITNESS_TTL_SECONDS, AuthStatus
 from tasks.machines.hosts.json_records import parse_json_object
 
 CHECKSUM_TRAILER_BYTES = hashlib.sha256().digest_size
@@ -137,6 +137,11 @@ class DatabaseContents:
     encrypted: tuple[str, ...] = ()  # providers and names of the keys with which Kubernetes has encrypted live values
     password_users: tuple[PasswordUser, ...] = field(default=(), repr=False)
     salvage_verdict: SalvageVerdict | None = None  # None unless `salvage` has written the file
+
+    @property
+    def witness_ids(self) -> frozenset[str]:
+        """The leases that backups have left, and that have got no keys."""
+        return frozenset(lease.id for lease in self.leases if lease.ttl == WITNESS_TTL_SECONDS and not lease.keys)
 
 
 @dataclass(frozen=True)

@@ -115,6 +115,7 @@ InternalRaftRequest = _declare(
 )
 PutRequest = _declare("PutRequest", key=(1, bytes), value=(2, bytes), lease=(3, int), ignore_value=(5, bool))
 DeleteRangeRequest = _declare("DeleteRangeRequest", key=(1, bytes), range_end=(2, bytes))
+LeaseGrantRequest = _declare("LeaseGrantRequest", ttl=(1, int), id=(2, int))
 LeaseRevokeRequest = _declare("LeaseRevokeRequest", id=(1, int))
 RequestOp = _declare("RequestOp", put=(2, bytes), delete_range=(3, bytes), txn=(4, bytes))
 Compare = _declare(

@@ -1,18 +1,21 @@
 """The end of a member's log: the entries that its database lacks, and what their requests ask for."""
 
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, Literal, NamedTuple
 
 from tasks.data.snapshots.database.messages import (
     DeleteRangeRequest,
     InternalRaftRequest,
+    LeaseGrantRequest,
     LeaseRevokeRequest,
     PutRequest,
     TxnRequest,
     parse_message,
 )
 from tasks.data.snapshots.replay.member_log import MemberLog, read_requests
+from tasks.machines.etcd.members import WITNESS_TTL_SECONDS
 
 #: Fields of ``InternalRaftRequest``; the first three are also those of ``RequestOp``.
 PUT, DELETE, TRANSACTION, REVOKE = "put", "delete_range", "txn", "lease_revoke"
@@ -87,15 +90,25 @@ class Operation(NamedTuple):
     condition: Condition | None = None
 
 
-def read_logged_writes(log: MemberLog, indexes: Iterable[int]) -> dict[int, list[LoggedChange]]:
+def read_logged_writes(
+    log: MemberLog, indexes: Iterable[int], witness_ids: Iterable[str]
+) -> dict[int, list[LoggedChange]]:
     """Return the changes of keys in each of these entries, by index; entries that change no data are left out.
+
+    So are those about the leases of backups: the ones with these ids, and the ones that the entries grant.
 
     Raises:
         SnapshotError: A file can't be read.
     """
-    changes_by_index = dict[int, list[LoggedChange]]()
+    changes_by_index, witnesses = dict[int, list[LoggedChange]](), {int(lease_id, 16) for lease_id in witness_ids}
     for index, request in read_requests(log, indexes):
         for kind, content in split_request(request):
+            with suppress(ValueError):  # a malformed request is listed
+                if kind == "lease_grant" and parse_message(LeaseGrantRequest, content).ttl == WITNESS_TTL_SECONDS:
+                    witnesses.add(parse_message(LeaseGrantRequest, content).id)
+                    continue
+                if kind == REVOKE and parse_message(LeaseRevokeRequest, content).id in witnesses:
+                    continue
             changes = [_describe_operation(operation) for operation in parse_operations(kind, content)]
             if changes or kind in OTHER_CHANGES:
                 changes_by_index[index] = changes
