@@ -90,7 +90,7 @@ def has_witness(member: MemberAddress, cluster_id: str, lease_id: str) -> bool:
             connection.newest_revision()  # the leader answers for leases, even one that the others have just replaced
             lease = connection.read_lease(lease_id)
     if lease.cluster_id != cluster_id:
-        raise HostError(f"it belongs to the etcd cluster {lease.cluster_id} by now", host=member.name)
+        raise HostError(f"its cluster id has changed to {lease.cluster_id}", host=member.name, remedy="run it again")
     return lease.ttl == WITNESS_TTL_SECONDS
 
 
