@@ -41,7 +41,7 @@ from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.manifests import list_manifest_ids, parse_manifest
 from tasks.errors import EtcdFlowsError, ManifestError, StoreCorrupt, StoreMissing
 
-#: So many of the newest manifests are read to find one with a history.
+#: Maximum number of the newest manifests that are read to find one with a history.
 _MAX_MANIFEST_READS = 4
 
 

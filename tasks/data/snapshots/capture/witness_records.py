@@ -16,7 +16,7 @@ from tasks.base.local.no_links import open_regular_file
 from tasks.base.local.state_dir import cluster_state_dir, make_private_dir
 from tasks.errors import PkiError
 
-#: A machine that has so many witnesses requests no more: it can't revoke them, as if it can't list a store.
+#: Maximum number of witnesses that a machine leaves if it can't revoke them, as when it can't list a store.
 MAX_WITNESSES = 24
 
 
