@@ -10,7 +10,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.config.setting_history import ENCRYPTION, SettingHistory, compare_with_history
 from tasks.base.messages import Message
 from tasks.base.output.progress import emit
-from tasks.data.cluster.present_settings import keep_present_settings
+from tasks.data.cluster.present_settings import keep_present_settings, list_replaced_settings
 from tasks.data.cluster.state import ClusterState
 from tasks.data.snapshots.bundle.current_file import (
     advise_on_outdated_file,
@@ -46,7 +46,9 @@ def judge_file(state: ClusterState, store: str = "") -> ClusterState:
     """Like :func:`add_file_status`, for the cluster of a state."""
     hosts = state.cluster.with_only_hosts(state.facts).hosts
     histories = (get_host_history(host, state.facts[host.name]) for host in hosts)
-    return replace(state, cluster=add_file_status(state.cluster, histories, store))
+    cluster = add_file_status(state.cluster, histories, store)
+    earlier = cluster.file_status.earlier.union(list_replaced_settings(cluster, state.facts))
+    return replace(state, cluster=replace(cluster, file_status=replace(cluster.file_status, earlier=earlier)))
 
 
 def keep_current_settings(state: ClusterState) -> ClusterState:

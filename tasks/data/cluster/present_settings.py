@@ -1,8 +1,9 @@
 """What a restore or a repair gives the members if the cluster file is outdated: the settings that the hosts have."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from hashlib import sha256
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -15,6 +16,8 @@ from tasks.base.config.shared_settings import name_entry, name_item
 from tasks.base.config.values import PathContext
 from tasks.machines.hosts.env_file import parse_env_file
 from tasks.machines.hosts.facts import HostFacts
+from tasks.machines.hosts.history_file import history_file_path
+from tasks.machines.install.host_steps import desired_config_files
 
 #: The variable in a member's env file or unit for each key of ``etcd``.
 _VARIABLES = {
@@ -45,6 +48,32 @@ def keep_present_settings(cluster: Cluster, facts: Mapping[str, HostFacts]) -> C
         etcd = _keep_etcd_settings(etcd, present, status)
     hosts = tuple(_keep_listeners(host, variables.get(host.name, {}), status) for host in hosts)
     return replace(cluster, etcd=etcd, hosts=hosts, pki=_omit_outdated_grants(cluster.pki, status))
+
+
+def list_replaced_settings(cluster: Cluster, facts: Mapping[str, HostFacts]) -> Iterator[str]:
+    """Yield the settings that the file would return to a value which release 0.3.0 has recorded as replaced. Pure.
+
+    Its lines in a host's history are the SHA-256 of ``VARIABLE=value``, or only of the name if it was not set.
+    """
+    for host in cluster.with_only_hosts(facts).hosts:
+        digests = {line for line in facts[host.name].file(history_file_path(host)).text.split() if ":" not in line}
+        if not digests:
+            continue
+        present, desired = _read_variables(host, facts[host.name]), dict[str, str]()
+        for file in desired_config_files(cluster, host, facts[host.name]):
+            if file.path in (host.paths.unit_file, host.paths.env_file):
+                desired |= parse_env_file(file.content.decode())
+        for variable in present.keys() | desired.keys():
+            line = f"{variable}={desired[variable]}" if variable in desired else variable
+            if present.get(variable) != desired.get(variable) and sha256(line.encode()).hexdigest() in digests:
+                yield _name_setting(variable, host, is_extra=variable in cluster.etcd.extra or variable not in desired)
+
+
+def _name_setting(variable: str, host: Host, *, is_extra: bool) -> str:
+    if variable.startswith("ETCD_AUTO_COMPACTION_"):
+        return "etcd.auto_compaction"
+    other_name = name_entry("etcd.extra", variable) if is_extra else name_entry("hosts", host.name)
+    return next((f"etcd.{key}" for key, name in _VARIABLES.items() if name == variable), other_name)
 
 
 def _read_variables(host: Host, facts: HostFacts) -> dict[str, str]:

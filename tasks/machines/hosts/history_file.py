@@ -12,7 +12,7 @@ from tasks.machines.ssh.shell import FileWrite, open_shell
 
 
 def history_file_path(host: Host) -> str:
-    """The file with the history. 0.3.0 adds lines of its own to it, and each release ignores those of the other."""
+    """The file with the history. 0.3.0 has lines of another form in it, and ignores ours."""
     return f"{host.paths.record_dir}/replaced-settings"
 
 

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from hashlib import sha256
 from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
@@ -188,6 +189,26 @@ def test_a_confirmation_of_something_else_names_the_outdated_settings_that_it_co
     assert "snapshots.retention.last" in str(refusal.value)
     confirmed = confirm_risks(state, plan, BootstrapCluster(confirm="prod-a", **NO_OPTIONS))
     assert "snapshots.retention.last" in str(confirmed.notes[0])
+
+
+@pytest.mark.parametrize(
+    ("current_settings", "replaced", "expected"),
+    [
+        ({"log_level": "warn"}, "ETCD_LOG_LEVEL=info", {"etcd.log_level"}),
+        ({"extra": {"ETCD_MAX_TXN_OPS": "256"}}, "ETCD_MAX_TXN_OPS", {"etcd.extra[ETCD_MAX_TXN_OPS]"}),
+        ({"log_level": "warn"}, "ETCD_LOG_LEVEL=debug", set()),  # an edit
+        ({}, "ETCD_LOG_LEVEL=info", set()),  # the hosts have that value again
+    ],
+)
+def test_what_release_0_3_0_has_recorded_as_replaced_is_still_outdated(
+    new_hosts: Callable[..., SimulatedHosts], current_settings: dict[str, Any], replaced: str, expected: set[str]
+) -> None:
+    hosts = new_hosts()
+    earlier = hosts.cluster
+    state = observe_with_earlier_file(earlier, replace(earlier, etcd=earlier.etcd.replace(**current_settings)), hosts)
+    for host in earlier.hosts:
+        hosts.put(host, history_file_path(host), f"{sha256(replaced.encode()).hexdigest()}\n".encode(), 0o600)
+    assert outdated_file.judge_file(replace(state, facts=hosts.facts)).cluster.file_status.outdated == expected
 
 
 def test_a_change_is_recorded_before_its_first_step(
