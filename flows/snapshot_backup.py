@@ -47,7 +47,7 @@ from tasks.operations.backup.run import BackupPublisher, backup_lock, check_back
 @cluster_flow(SnapshotBackup)
 def snapshot_backup(cluster: Cluster, options: SnapshotBackup) -> PlannedBackupReport | BackupReport:
     with BackupPublisher(cluster, plan_only=options.plan_only) as publisher, open_cluster_stores(cluster) as stores:
-        check_backup_needs(cluster)  # keys, and credentials for at least one store
+        check_backup_needs(cluster, stores)  # keys, and credentials for at least one store
         sources = rank_members(cluster)  # an up-to-date follower first, then the leader
         is_confirmed = Override.CURRENT_DATA in options.accept
         requester = name_requester(options.requested_by)

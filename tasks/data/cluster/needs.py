@@ -6,7 +6,7 @@ plan.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.findings import Finding
@@ -98,14 +98,17 @@ def check_snapshot_keys(cluster: Cluster) -> None:
         check_state_dir_writable(cluster.pki.state_dir)
 
 
-def check_any_store_writable(cluster: Cluster) -> None:
+def check_any_store_writable(cluster: Cluster, stores: Mapping[str, SnapshotStore] | None = None) -> None:
     """Check that at least one store has credentials, or a directory that can be written. No request is sent.
+
+    Args:
+        stores: The cluster's stores, if they are open: a new client for S3 takes a fifth of a second.
 
     Raises:
         InputError: The cluster file has no store.
         StoreError, MultipleErrors: None has.
     """
-    _check_any_store(cluster, lambda store: store.check_can_write())
+    _check_any_store(cluster, lambda store: store.check_can_write(), stores)
 
 
 def check_any_store_accepts_objects(cluster: Cluster) -> None:
@@ -113,9 +116,11 @@ def check_any_store_accepts_objects(cluster: Cluster) -> None:
     _check_any_store(cluster, write_test_object)
 
 
-def _check_any_store(cluster: Cluster, check: Callable[[SnapshotStore], None]) -> None:
-    with open_cluster_stores(cluster) as stores:
-        writable, errors = run_on_stores(stores, check, patience=0)
+def _check_any_store(
+    cluster: Cluster, check: Callable[[SnapshotStore], None], stores: Mapping[str, SnapshotStore] | None = None
+) -> None:
+    with nullcontext(stores) if stores else open_cluster_stores(cluster) as open_stores:
+        writable, errors = run_on_stores(open_stores, check, patience=0)
     if not writable:
         raise_if_errors(list(errors.values()), "no store can be written")
 

@@ -17,6 +17,7 @@ only ``snapshots unpin`` ends.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime
 
@@ -30,7 +31,7 @@ from tasks.data.snapshots.catalog import Catalog, CatalogEntry, StoredMark
 from tasks.data.snapshots.format.manifest import Manifest, new_snapshot_id
 from tasks.data.snapshots.format.marks import DIFFERENCE_PIN_PREFIX, Equal, Mark, Pin, Split
 from tasks.data.snapshots.format.signing import is_listed_machine
-from tasks.data.snapshots.repository import reopen_repository
+from tasks.data.snapshots.repository import Repository, reopen_repository
 from tasks.errors import EtcdFlowsError, StoreError
 from tasks.machines.timelines.record import EMPTY_REVISION
 
@@ -155,8 +156,13 @@ def add_marks(catalogs: Sequence[Catalog], marks: Sequence[Mark]) -> list[Catalo
     return [replace(catalog, entries=tuple(map(add_to_entry, catalog.entries))) for catalog in catalogs]
 
 
-def write_marks(cluster: Cluster, catalogs: Sequence[Catalog], marks: Sequence[Mark]) -> None:
+def write_marks(
+    cluster: Cluster, catalogs: Sequence[Catalog], marks: Sequence[Mark], repository: Repository | None
+) -> None:
     """Write marks to each store that has their snapshot and lacks them, unless the current run is only a plan.
+
+    Args:
+        repository: The stores of these catalogs; None if they are no longer open.
 
     Raises:
         StoreError: A store did not accept a mark, or this machine can't sign. The other stores have got theirs.
@@ -167,11 +173,11 @@ def write_marks(cluster: Cluster, catalogs: Sequence[Catalog], marks: Sequence[M
     try:
         # Without a list, each machine ignores the snapshots of the others, too, and so removes none of them.
         needs_pins = bool(cluster.snapshots.signing.trusted_keys) and not is_listed_machine(cluster)
-        with reopen_repository(cluster, catalogs) as repository:
+        with nullcontext(repository) if repository else reopen_repository(cluster, catalogs) as open_repository:
             for catalog in catalogs:
                 try:
                     for mark in _list_marks_of_store(catalog, marks, needs_pins=needs_pins):
-                        repository.mark(catalog.store, mark)
+                        open_repository.mark(catalog.store, mark)
                 except StoreError as error:
                     errors.append(error)
     except EtcdFlowsError as error:

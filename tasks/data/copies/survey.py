@@ -36,7 +36,7 @@ from tasks.data.copies.stored_copies import StoredCopies, list_stored_copies
 from tasks.data.snapshots.catalog import Catalog
 from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.format.marks import Mark
-from tasks.data.snapshots.repository import open_repository, open_stored_database
+from tasks.data.snapshots.repository import Repository, open_repository, open_stored_database
 from tasks.errors import EtcdFlowsError, StoreError
 from tasks.machines.etcd.members import HashKV
 
@@ -78,6 +78,7 @@ class CopySurvey:
             marks.
         members: Asked after the stores were read.
         state: None if the hosts are not known, or not looked at.
+        repository: The stores, if they stay open meanwhile; otherwise, they are opened for each write.
 
     Attributes:
         read_dirs: The directories that were copied to this machine; None for the damaged ones.
@@ -88,6 +89,7 @@ class CopySurvey:
     catalogs: Sequence[Catalog]
     members: RunningMembers = field(default_factory=RunningMembers)
     state: ClusterState | None = None
+    repository: Repository | None = None
 
     read_dirs: dict[CopyId, Database | None] = field(default_factory=dict, init=False)
     recording_errors: list[EtcdFlowsError] = field(default_factory=list, init=False)
@@ -233,7 +235,7 @@ class CopySurvey:
         if not marks:
             return
         try:
-            write_marks(self.cluster, self.catalogs, marks)
+            write_marks(self.cluster, self.catalogs, marks, self.repository)
         except StoreError as error:
             self.recording_errors.append(error)
         self.catalogs = add_marks(self.catalogs, marks)

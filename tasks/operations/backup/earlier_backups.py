@@ -61,7 +61,9 @@ def compare_new_backup(
     """
     witness_records = read_witness_records(cluster)
     repository = read_repository(cluster, stores)
-    survey = CopySurvey(cluster, repository.filter_by_cluster_uuid(manifest.cluster_uuid).catalogs)
+    survey = CopySurvey(
+        cluster, repository.filter_by_cluster_uuid(manifest.cluster_uuid).catalogs, repository=repository
+    )
     if manifest.id not in survey.stored.entries:
         return BackupComparison()
     read_hash, read_revision = partial(read_source_hash, source), partial(get_cluster_revision, source)

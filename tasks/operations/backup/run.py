@@ -1,7 +1,7 @@
 """What a backup does around its phases: it ranks the members, locks the cluster, and publishes its result."""
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -29,6 +29,7 @@ from tasks.data.cluster.needs import check_any_store_writable, check_snapshot_ke
 from tasks.data.snapshots.bundle.current_file import judge_cluster_file
 from tasks.data.snapshots.capture.withheld_uploads import check_any_store_gets_data
 from tasks.data.snapshots.format.signing import check_signing_secret
+from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.errors import EtcdFlowsError, InputError, LockHeld, join_remedies
 from tasks.machines.etcd.connect import ReachableMembers, find_reachable_members
 from tasks.machines.etcd.ranking import find_members_with_other_writes
@@ -43,7 +44,7 @@ _ELECTION_SECONDS = 3
 _read_timeline = task("read-timeline")(read_current_timeline)
 
 
-def check_backup_needs(cluster: Cluster) -> None:
+def check_backup_needs(cluster: Cluster, stores: Mapping[str, SnapshotStore]) -> None:
     """Check that this machine can take a regular backup.
 
     Raises:
@@ -52,7 +53,7 @@ def check_backup_needs(cluster: Cluster) -> None:
     check_signing_secret(cluster)
     check_any_store_gets_data(cluster.snapshots)
     check_snapshot_keys(cluster)
-    check_any_store_writable(cluster)
+    check_any_store_writable(cluster, stores)
 
 
 @contextmanager
