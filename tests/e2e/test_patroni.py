@@ -65,7 +65,8 @@ def packages() -> Path:
     """Patroni's packages, installed once; for the system's Python, which PostgreSQL's user can run."""
     place = CACHE / "patroni"
     if not (place / "bin/patroni").exists():
-        words = [sys.executable, "-m", "pip", "install", "-q", "--no-warn-conflicts", "--target", str(place)]
+        pip = [sys.executable, "-m", "pip", "--python", "/usr/bin/python3"]
+        words = [*pip, "install", "-q", "--no-warn-conflicts", "--target", str(place)]
         subprocess.run([*words, "patroni[etcd3]==4.1.5", "psycopg"], check=True)
     return place
 
