@@ -44,7 +44,7 @@ class RefusedMessages:
     def queue_new(self, clusters: Mapping[str, Cluster]) -> None:
         """Queue those that were refused since the last call; the clusters are by the names of their files."""
         until, events = datetime.now(UTC) - SERVER_ATTEMPT_TIME, list(self._read_events())
-        firings = [event for event in events if event.event == _FIRED and event.occurred < until]
+        firings = [event for event in events if event.event == _FIRED and self._since <= event.occurred < until]
         specs = {spec.name: spec for spec in build_automation_specs(clusters, self.pool)} if firings else {}
         for firing in firings:
             spec = specs.get(firing.resource.name or "")
@@ -55,7 +55,9 @@ class RefusedMessages:
         self._since = max(self._since, until)
 
     def _read_events(self) -> Iterator[Event]:
-        conditions = {"event": {"name": [_FIRED, _EXECUTED]}, "occurred": {"since": self._since}, "order": "ASC"}
+        # A receiver's copy of an automation may have delivered its message before the automation itself has fired.
+        since = self._since - SERVER_ATTEMPT_TIME
+        conditions = {"event": {"name": [_FIRED, _EXECUTED]}, "occurred": {"since": since}, "order": "ASC"}
         page = self.client.read_events(EventFilter.model_validate(conditions), limit=_PAGE_SIZE)
         yield from page.events
         while page.next_page:

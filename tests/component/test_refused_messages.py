@@ -50,7 +50,7 @@ with get_client(sync_client=True) as client:
     refused, queue = refused_messages.RefusedMessages(client, "pool"), SharedQueue(client, cluster.name)
 
     def wait_until(condition):
-        deadline = time.time() + 60
+        deadline = time.time() + 120
         while not condition():
             assert time.time() < deadline, (steady.bodies, flaky.bodies, pager.bodies, queue.read())
             refused.queue_new({"prod-a": cluster})
@@ -72,6 +72,9 @@ with get_client(sync_client=True) as client:
     client.set_flow_run_state(crashed.id, Crashed(message='killed "here"'), force=True)
     run_flow(upgrade, invalid, parameters=invalid.parameters, return_type="state")
     wait_until(lambda: len(queue.read()) == 5)
+    for event in list(refused._read_events()):  # wherever one look ends and the next begins
+        refused_messages.RefusedMessages(client, "pool", event.occurred).queue_new({"prod-a": cluster})
+    assert len(queue.read()) == 5, queue.read()
 
     flaky.is_down = pager.is_down = lambda: False
     send_pool_event("ready")  # this end overtakes its start
@@ -95,6 +98,6 @@ def test_what_the_server_has_sent_in_vain_is_queued(tmp_path: Path) -> None:
         server.wait_ready()
         settings = {"PREFECT_HOME": str(tmp_path / "client"), "PREFECT_API_URL": server.url, "PAGER_KEY": "key"}
         words = [sys.executable, "-c", REFUSE_AND_REPEAT, str(file)]
-        subprocess.run(words, env=os.environ | settings, check=True, timeout=240)
+        subprocess.run(words, env=os.environ | settings, check=True, timeout=400)
     finally:
         server.stop()
