@@ -293,7 +293,7 @@ def build_salvage_command(state: ClusterState, name: str) -> Command:
 def list_other_sources(state: ClusterState, fallback: str) -> tuple[list[NextStep], list[NextStep]]:
     """Return the steps and the alternatives for a restore that has found the newest backup damaged.
 
-    A diagnosis does not download backups, so only that restore knows of the damage.
+    A check does not verify backups, so only that restore knows of the damage.
 
     Args:
         fallback: Name of the newest stored state that does not need that backup; empty if there is none.

@@ -1,4 +1,7 @@
-"""Whether raft has the members of the member list. With etcd 3.6, it can keep a removed one (design.md#voters)."""
+"""Whether raft has the members of the member list. With etcd 3.6, it can keep a removed one (design.md#voters).
+
+Only the leader reports its raft, in ``/debug/vars``, and without saying who is a learner.
+"""
 
 import time
 from dataclasses import replace

@@ -18,8 +18,8 @@ from tasks.machines.ssh.scripts import as_owner_script, load_script
 from tasks.machines.ssh.shell import Shell
 
 _FUNCTIONS = load_script(__file__, "probe.sh")
-#: Duration of the disk measurement in seconds, and its maximum if there are too few samples by then
-#: (design.md#disk-test).
+#: Duration of the disk measurement in seconds, and its maximum if there are too few samples by then. It uses dd,
+#: since hosts need no fio (design.md#no-python).
 FSYNC_PROBE_SECONDS, FSYNC_PROBE_MAX_SECONDS = 0.5, 3.0
 
 

@@ -1,7 +1,7 @@
 """What we promise, and so what must be true after every command of every history.
 
 The comments name the source of each promise: the README, or design rules. The promises that are not checked here
-are listed in design.md#robustness.
+are listed in :mod:`tests.support.robustness`.
 """
 
 from enum import StrEnum
