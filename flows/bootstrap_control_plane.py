@@ -11,11 +11,11 @@ from flows.declarations.clusters import BootstrapCluster
 from flows.reports.restore import RestoreReport, report_creation_plan, report_restore
 from flows.runtime.apply import apply_plan
 from tasks.base.config.cluster import Cluster
+from tasks.base.local.scratch import local_scratch_directory
 from tasks.data.cluster.inspect import refresh_state
 from tasks.data.cluster.locking import cluster_lock
 from tasks.data.cluster.needs import check_needs
 from tasks.data.cluster.state import ClusterState
-from tasks.data.snapshots.verify.temporary_member import local_scratch_directory
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.plans.executor import stop_with_state
 from tasks.machines.plans.model import Plan, Stage, make_plan

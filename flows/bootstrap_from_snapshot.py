@@ -14,13 +14,13 @@ from flows.runtime.apply import apply_plan
 from flows.runtime.load import load_cluster_parameter
 from flows.runtime.requester import name_requester
 from tasks.base.config.cluster import Cluster
+from tasks.base.local.scratch import local_scratch_directory
 from tasks.base.messages import Message, Options, list_options
 from tasks.base.overrides import Override
 from tasks.data.cluster.authority import recover_ca
 from tasks.data.cluster.locking import cluster_lock
 from tasks.data.cluster.needs import check_needs
 from tasks.data.cluster.state import ClusterState
-from tasks.data.snapshots.verify.temporary_member import local_scratch_directory
 from tasks.errors import InputError
 from tasks.health.preflight import add_waiver_notes, check_preflight_passed, list_blocking_checks
 from tasks.machines.plans.executor import stop_with_state

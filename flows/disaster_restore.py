@@ -25,11 +25,11 @@ from flows.runtime.approval_model import ApprovalRequest
 from flows.runtime.cluster_flow import cluster_flow
 from flows.runtime.outdated_file import judge_file, keep_current_settings
 from tasks.base.config.cluster import Cluster
+from tasks.base.local.scratch import local_scratch_directory
 from tasks.data.cluster.authority import recover_ca
 from tasks.data.cluster.inspect import inspect_cluster
 from tasks.data.cluster.locking import cluster_lock
 from tasks.data.cluster.needs import check_needs
-from tasks.data.snapshots.verify.temporary_member import local_scratch_directory
 from tasks.machines.plans.executor import stop_with_state, warn_and_continue
 from tasks.machines.plans.model import Plan, Stage, make_plan
 from tasks.machines.plans.render import publish_plan

@@ -21,7 +21,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message
 from tasks.base.output.progress import emit
 from tasks.base.run import current_run, task
-from tasks.data.copies.lost_keys import list_reported_lost_keys
+from tasks.data.copies import list_reported_lost_keys
 from tasks.data.kubernetes.stored_keys import expects_stored_keys, verify_stored_keys
 from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.repository import Repository

@@ -18,7 +18,7 @@ from tasks.base.run import task
 from tasks.data.cluster.facts import gather_certificate_facts
 from tasks.data.cluster.member_status import require_healthy_members
 from tasks.data.cluster.state import ClusterState
-from tasks.data.copies.loss import Loss
+from tasks.data.copies import Loss
 from tasks.health.preflight import add_waiver_notes
 from tasks.machines.plans.model import Outcome, Plan
 from tasks.operations.monitoring.targets import update_prometheus_targets

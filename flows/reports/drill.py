@@ -8,7 +8,7 @@ from tasks.base.messages import Message, Wording
 from tasks.base.output.blocks import Block, Headline, Notes, Text
 from tasks.base.output.report import NamedKeys, RenderOnly, Report, Seconds
 from tasks.base.output.units import format_duration, plural
-from tasks.data.copies.lost_keys import LostKeys
+from tasks.data.copies import LostKeys
 from tasks.data.snapshots.format.manifest import shorten_snapshot_id
 from tasks.data.snapshots.verify.drills import DrillRecord
 from tasks.operations.backup.drill import DrillOutcome, build_drills_table

@@ -4,7 +4,7 @@ from typing import Literal
 
 from tasks.base.output.keys import KeyName
 from tasks.base.output.report import RenderOnly, ReportPart
-from tasks.data.copies.loss import AuthLoss, LoggedWrites, LogObstacle, Loss, PreviousHistory, UnreadReason
+from tasks.data.copies import AuthLoss, LoggedWrites, LogObstacle, Loss, PreviousHistory, UnreadReason
 from tasks.operations.restore.loss_text import LossLine, describe_loss, list_loss_statements
 from tasks.operations.restore.model import Restore
 from tasks.operations.restore.previous_data import compute_planned_loss

@@ -8,7 +8,7 @@ from tasks.base.messages import Message, Wording
 from tasks.base.output.blocks import Block, Headline, Table, Text
 from tasks.base.output.report import RenderOnly, ReportPart
 from tasks.base.output.units import format_size, plural
-from tasks.data.copies.retention_rules import RetentionDecision
+from tasks.data.copies import RetentionDecision
 from tasks.errors import EtcdFlowsError
 from tasks.operations.backup.pruning import (
     MAX_TABLE_ROWS,

@@ -20,7 +20,7 @@ from tasks.base.run import task
 from tasks.data.cluster.facts import gather_certificate_facts
 from tasks.data.cluster.member_status import require_healthy_members
 from tasks.data.cluster.state import ClusterState
-from tasks.data.copies.loss import Loss
+from tasks.data.copies import Loss
 from tasks.data.kubernetes.api_server import API_SERVER_LOG, find_api_servers, find_failing_api_servers
 from tasks.errors import EtcdFlowsError
 from tasks.machines.plans.model import Outcome, Plan, make_plan

@@ -16,7 +16,7 @@ from deployments.cli.commands.serve import SERVE_READY_MESSAGE
 from deployments.cli.init_encryption import _read_public_key
 from deployments.server.api import LocalPrefectServer
 from tasks.base.config.ownership import describe_foreign_control
-from tasks.data.snapshots.verify.temporary_member import local_scratch_directory
+from tasks.base.local.scratch import local_scratch_directory
 from tasks.errors import InputError
 from tests.lab.system import wait_until
 from tests.support.cli.subprocess_runner import CLI, ROOT

@@ -13,8 +13,8 @@ import pytest
 import yaml
 
 from tasks.base.config.cluster import DrillHost
+from tasks.base.local.unprivileged import UNPRIVILEGED_ID
 from tasks.data.cluster.facts import gather_all_facts
-from tasks.data.snapshots.verify.unprivileged import UNPRIVILEGED_ID
 from tasks.machines.etcd.etcdctl import etcdctl_command_line
 from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS
 from tasks.operations.upgrades.rehearsal import UpgradeRehearsal, rehearse_upgrade

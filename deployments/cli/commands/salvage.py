@@ -17,6 +17,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.config.release import load_default_release
 from tasks.base.copy_id import CopyId
 from tasks.base.local.output_files import check_name_unused
+from tasks.base.local.scratch import local_scratch_directory
 from tasks.base.messages import Command, Wording
 from tasks.base.output.blocks import Block, CommandLine, Headline, Notes, Table, Text, Tone
 from tasks.base.output.keys import KeyName
@@ -24,13 +25,9 @@ from tasks.base.output.report import RenderOnly, Report, ReportPart
 from tasks.base.output.units import plural
 from tasks.data.kubernetes.keys import parse_kubernetes_key
 from tasks.data.snapshots.capture.data_dir_reader import DataDirReader
-from tasks.data.snapshots.database.contents import SalvageVerdict
+from tasks.data.snapshots.database import Doubt, Origin, Risk, SalvageVerdict, salvage_database
 from tasks.data.snapshots.database.unpacking import is_packed_file, unpack_snapshot_file
-from tasks.data.snapshots.salvage.index import Doubt
-from tasks.data.snapshots.salvage.snapshot import salvage_database
-from tasks.data.snapshots.salvage.verdict import Origin, Risk
 from tasks.data.snapshots.segments.rebuild import FALLBACK_LEASE_TTL_SECONDS
-from tasks.data.snapshots.verify.temporary_member import local_scratch_directory
 from tasks.errors import InputError
 from tasks.machines.timelines.record import MIN_REVISION_BUMP
 

@@ -27,7 +27,7 @@ from tasks.data.cluster.keyspace import (
     pair_by_key,
     prefix_key_range,
 )
-from tasks.data.copies.latest import select_stored_state
+from tasks.data.copies import select_stored_state
 from tasks.data.snapshots.repository.pending_changes import open_repository_with_pending_changes
 from tasks.errors import InputError
 from tasks.machines.etcd.connect import connect_to_members

@@ -15,7 +15,7 @@ from tasks.base.messages import Command, Message
 from tasks.base.output.blocks import Block, Headline
 from tasks.base.output.report import RenderOnly, Report, ReportPart
 from tasks.base.output.units import format_size, plural, replace_unprintable
-from tasks.data.copies.latest import find_snapshot
+from tasks.data.copies import find_snapshot
 from tasks.data.snapshots.capture.withheld_uploads import list_encryption_choice_errors
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry, read_catalog
 from tasks.data.snapshots.download.store_copy import copy_signed_objects, copy_snapshot, find_snapshots_to_copy

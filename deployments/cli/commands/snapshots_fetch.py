@@ -13,14 +13,14 @@ from deployments.cli.output import print_blocks, print_report
 from tasks.base.local.git_ignore import ignore_if_in_git
 from tasks.base.local.invoking_user import as_invoking_user, get_invoking_directory, runs_for_another_user
 from tasks.base.local.output_files import deliver_file
+from tasks.base.local.scratch import local_scratch_directory
 from tasks.base.output.blocks import Block, Headline, Notes, Text
 from tasks.base.output.report import RenderOnly, Report
 from tasks.base.output.units import format_size
 from tasks.base.overrides import Override
-from tasks.data.copies.latest import select_stored_state
+from tasks.data.copies import select_stored_state
 from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.repository.pending_changes import open_repository_with_pending_changes
-from tasks.data.snapshots.verify.temporary_member import local_scratch_directory
 from tasks.errors import Refused
 from tasks.operations.restore.stored_auth import check_file_keeps_auth
 

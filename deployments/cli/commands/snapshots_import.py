@@ -12,6 +12,7 @@ from deployments.cli.commands.snapshots_show import format_database_contents
 from deployments.cli.options import scratch_option, store_option
 from deployments.cli.output import print_report
 from tasks.base.local.invoking_user import borrow_input_file
+from tasks.base.local.scratch import check_local_disk_space, local_scratch_directory
 from tasks.base.local.user import describe_local_user
 from tasks.base.messages import Wording
 from tasks.base.output.blocks import Block, Headline, Text
@@ -19,16 +20,12 @@ from tasks.base.output.report import RenderOnly, Report
 from tasks.base.output.units import format_size
 from tasks.data.snapshots.capture.importing import import_database
 from tasks.data.snapshots.capture.upload import BackupRequest, UploadTarget
-from tasks.data.snapshots.database.contents import check_local_disk_space
-from tasks.data.snapshots.database.file import Database
+from tasks.data.snapshots.database import Database
 from tasks.data.snapshots.database.unpacking import unpack_snapshot_file
 from tasks.data.snapshots.format.marks import VerifiedContents
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
-from tasks.data.snapshots.verify.temporary_member import (
-    MEMBER_DISK_OVERHEAD_BYTES,
-    inspect_snapshot_file,
-    local_scratch_directory,
-)
+from tasks.data.snapshots.verify.temporary_member import inspect_snapshot_file
+from tasks.machines.etcd.startup import MEMBER_DISK_OVERHEAD_BYTES
 from tasks.machines.releases.etcd_tools import ensure_local_etcd_binaries, release_for_snapshot
 
 

@@ -12,7 +12,7 @@ from deployments.cli.output import print_blocks, print_report
 from tasks.base.messages import Command, Message
 from tasks.base.output.blocks import Block, Headline, Notes
 from tasks.base.output.report import RenderOnly, Report
-from tasks.data.copies.latest import find_snapshot
+from tasks.data.copies import find_snapshot
 from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.format.marks import MISSING_KEY_ID, Pin, Unpin
 from tasks.data.snapshots.repository import Repository, open_repository

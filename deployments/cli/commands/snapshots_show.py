@@ -16,7 +16,7 @@ from tasks.base.messages import Message, Wording
 from tasks.base.output.blocks import Block, Notes, Text
 from tasks.base.output.report import RenderOnly, Report, ReportPart
 from tasks.base.output.units import format_duration, format_size, plural, replace_unprintable
-from tasks.data.copies.latest import find_snapshot
+from tasks.data.copies import find_snapshot
 from tasks.data.snapshots.catalog import CatalogEntry, StoredMark
 from tasks.data.snapshots.display.snapshots import (
     describe_verification,

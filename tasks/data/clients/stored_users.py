@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from tasks.base.protobuf import parse_message
 from tasks.data.snapshots.database import messages
 from tasks.data.snapshots.database.bolt_file import BoltFile, BoltItem
 from tasks.data.snapshots.database.contents import read_auth_status
@@ -23,7 +24,7 @@ def read_stored_users(file: BoltFile) -> StoredUsers:
     Raises:
         SnapshotDamaged: One of those is damaged.
     """
-    users = [messages.parse_message(messages.User, value) for _, value in file.items(b"authUsers")]
+    users = [parse_message(messages.User, value) for _, value in file.items(b"authUsers")]
     return StoredUsers(
         read_auth_status(file).revision,
         {user.name.decode(): frozenset(role.decode() for role in user.roles) for user in users},
@@ -33,7 +34,7 @@ def read_stored_users(file: BoltFile) -> StoredUsers:
 
 def read_stored_setup(file: BoltFile) -> AuthSetup:
     """Read the users, and the permissions of their roles; errors are those of :func:`read_stored_users`."""
-    roles = [messages.parse_message(messages.Role, value) for _, value in file.items(b"authRoles")]
+    roles = [parse_message(messages.Role, value) for _, value in file.items(b"authRoles")]
     permissions = {
         role.name.decode(): frozenset(Permission(item.key, item.range_end, item.type) for item in role.permissions)
         for role in roles

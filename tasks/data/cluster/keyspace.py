@@ -12,14 +12,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
+from tasks.base.local.scratch import local_scratch_directory
 from tasks.base.messages import Command, Message, Wording
 from tasks.data.snapshots.catalog import CatalogEntry
-from tasks.data.snapshots.database.contents import DatabaseLease
+from tasks.data.snapshots.database import DatabaseLease
 from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.segments.recovery_target import parse_recovery_target
 from tasks.data.snapshots.verify.temporary_member import (
-    MEMBER_DISK_OVERHEAD_BYTES,
-    local_scratch_directory,
     restore_temporary_data_dir,
     run_temporary_member,
     verify_database_pages,
@@ -30,6 +29,7 @@ from tasks.machines.etcd.errors import HistoryCompacted
 from tasks.machines.etcd.failover import MemberClients
 from tasks.machines.etcd.key_ranges import prefix_range_end
 from tasks.machines.etcd.rpc import KeyPage, KeyValue
+from tasks.machines.etcd.startup import MEMBER_DISK_OVERHEAD_BYTES
 from tasks.machines.releases.etcd_tools import ensure_local_etcd_binaries, release_for_snapshot
 
 #: Keys to request in the first page, and at most in any page: even with etcd's largest values (1.5 MiB), a response

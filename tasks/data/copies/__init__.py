@@ -26,3 +26,55 @@ The decisions
 
 The evidence for these rules is in design.md#inventory, #hashes.
 """
+
+lazy from tasks.data.copies.data_copy import DataCopy
+lazy from tasks.data.copies.latest import find_snapshot, select_stored_state
+lazy from tasks.data.copies.loss import (
+    AuthLoss,
+    LoggedWrites,
+    LogObstacle,
+    Loss,
+    PreviousHistory,
+    RestoredOrigin,
+    UnreadCopy,
+    UnreadReason,
+)
+lazy from tasks.data.copies.lost_keys import LostKeys, list_reported_lost_keys
+lazy from tasks.data.copies.missing_data import ClusterComparison, MissingData, compare_serving_cluster
+lazy from tasks.data.copies.old_directories import (
+    find_prepared_heads,
+    is_directory_stored,
+    preserve_given_up_dir,
+    preserve_rebuilt_member,
+)
+lazy from tasks.data.copies.previous_dirs import Replacement
+lazy from tasks.data.copies.retention_rules import SAFETY_SNAPSHOT_KEEP_DAYS, RetentionDecision, RetentionDecisions
+lazy from tasks.data.copies.survey import CopySurvey
+
+__all__ = [
+    "SAFETY_SNAPSHOT_KEEP_DAYS",
+    "AuthLoss",
+    "ClusterComparison",
+    "CopySurvey",
+    "DataCopy",
+    "LogObstacle",
+    "LoggedWrites",
+    "Loss",
+    "LostKeys",
+    "MissingData",
+    "PreviousHistory",
+    "Replacement",
+    "RestoredOrigin",
+    "RetentionDecision",
+    "RetentionDecisions",
+    "UnreadCopy",
+    "UnreadReason",
+    "compare_serving_cluster",
+    "find_prepared_heads",
+    "find_snapshot",
+    "is_directory_stored",
+    "list_reported_lost_keys",
+    "preserve_given_up_dir",
+    "preserve_rebuilt_member",
+    "select_stored_state",
+]

@@ -48,7 +48,7 @@ class ClusterComparison(NamedTuple):
     Args:
         missing: None if it has all heads.
         findings: All else that the operator has to know about the data.
-        recording_errors: See :class:`~tasks.data.copies.survey.CopySurvey`.
+        recording_errors: See :class:`~tasks.data.copies.CopySurvey`.
     """
 
     missing: MissingData | None = None

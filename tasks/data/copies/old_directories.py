@@ -24,6 +24,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
 from tasks.base.copy_id import CopyId
+from tasks.base.local.scratch import local_scratch_directory
 from tasks.base.messages import Message
 from tasks.base.output.progress import emit
 from tasks.data.cluster.state import ClusterState
@@ -39,7 +40,6 @@ from tasks.data.snapshots.capture.data_dir_reader import DataDirReader
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry, find_named_snapshot
 from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.repository import open_repository
-from tasks.data.snapshots.verify.temporary_member import local_scratch_directory
 from tasks.errors import EtcdFlowsError, InputError, SnapshotDamaged, StoreError, raise_if_errors
 from tasks.machines.install.identity import find_cluster_uuid
 from tasks.machines.plans.model import PreviousDataVerdict, StoredDataDir

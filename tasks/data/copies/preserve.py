@@ -2,13 +2,14 @@
 
 from dataclasses import replace
 
+from tasks.base.local.scratch import local_scratch_directory
 from tasks.data.cluster.state import ClusterState
 from tasks.data.kubernetes.api_server import find_api_servers
 from tasks.data.snapshots.capture.importing import import_database, store_file
 from tasks.data.snapshots.capture.upload import build_backup_request, open_upload_target
 from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.format.manifest import SnapshotKind
-from tasks.data.snapshots.verify.temporary_member import inspect_snapshot_file, local_scratch_directory
+from tasks.data.snapshots.verify.temporary_member import inspect_snapshot_file
 from tasks.machines.hosts.static_pods import sort_kubernetes_versions
 from tasks.machines.install.download import fetch_worker_tools
 from tasks.machines.install.identity import timeline_to_sign

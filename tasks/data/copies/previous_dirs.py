@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from tasks.base.config.cluster import Host
 from tasks.base.copy_id import CopyId
+from tasks.base.local.scratch import local_scratch_directory
 from tasks.base.messages import NO_CLUSTER, Command, Message
 from tasks.base.output.progress import emit
 from tasks.data.cluster.state import ClusterState
@@ -32,7 +33,6 @@ from tasks.data.snapshots.capture.data_dir_reader import DataDirReader
 from tasks.data.snapshots.capture.remote_database import read_remote_database_revision
 from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.repository import open_repository
-from tasks.data.snapshots.verify.temporary_member import local_scratch_directory
 from tasks.errors import EtcdFlowsError, InputError, SnapshotDamaged
 from tasks.machines.hosts.facts import DataDir
 from tasks.machines.parallel import in_thread, run_on_hosts

@@ -24,10 +24,11 @@ lazy from nacl.exceptions import CryptoError
 lazy from nacl.secret import SecretBox
 
 from tasks.base.config.yaml_loaders import TextLoader
+from tasks.base.protobuf import parse_message
 from tasks.base.untrusted_input import to_printable_text
 from tasks.data.snapshots.database.bolt_file import BoltFile
 from tasks.data.snapshots.database.contents import iter_mvcc_records
-from tasks.data.snapshots.database.messages import KeyValue, parse_message
+from tasks.data.snapshots.database.messages import KeyValue
 from tasks.errors import Refused
 from tasks.machines.hosts.gather import read_static_pods
 from tasks.machines.hosts.static_pods import API_SERVER_POD, find_static_pod

@@ -20,8 +20,8 @@ from typing import Any, NamedTuple
 
 from pydantic_core import from_json
 
+from tasks.base.protobuf_fields import iter_protobuf_fields, read_varint
 from tasks.data.kubernetes.keys import KUBERNETES_PROTOBUF_MAGIC
-from tasks.data.snapshots.database.protobuf import iter_protobuf_fields, read_varint
 
 #: An object as in JSON, with ``apiVersion``, ``kind`` and ``metadata``.
 KubernetesObject = dict[str, Any]

@@ -10,10 +10,9 @@ from tasks.base.messages import Command, Message
 from tasks.base.next_steps import NextStep, run_step
 from tasks.base.output.units import plural
 from tasks.data.cluster.state import ClusterState
-from tasks.data.copies.data_copy import DataCopy
+from tasks.data.copies import DataCopy, MissingData
 from tasks.data.copies.inventory import explain_head
 from tasks.data.copies.missing_data import (
-    MissingData,
     build_confirmation_command,
     build_key_comparison_command,
     describe_missing_heads,

@@ -15,8 +15,7 @@ from tasks.base.output.units import format_date, format_time
 from tasks.data.cluster import faults
 from tasks.data.cluster.member_probe import Handshake, MemberProbe
 from tasks.data.cluster.state import ClusterState
-from tasks.data.copies.data_copy import DataCopy
-from tasks.data.copies.missing_data import MissingData
+from tasks.data.copies import DataCopy, MissingData
 from tasks.data.kubernetes.api_server import ApiServerStatus
 from tasks.data.kubernetes.certificates import NodeCertificates
 from tasks.data.snapshots.format.manifest import ManifestMember

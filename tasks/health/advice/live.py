@@ -13,9 +13,8 @@ from tasks.data.cluster.hashes import get_compaction_hashes
 from tasks.data.cluster.member_probe import find_closed_members, probe_members, source_address_findings, try_handshakes
 from tasks.data.cluster.quorum import Quorum
 from tasks.data.cluster.state import ClusterState
+from tasks.data.copies import ClusterComparison, CopySurvey, compare_serving_cluster
 from tasks.data.copies.host_copies import read_running_members
-from tasks.data.copies.missing_data import ClusterComparison, compare_serving_cluster
-from tasks.data.copies.survey import CopySurvey
 from tasks.data.snapshots.catalog import Catalog
 from tasks.errors import EtcdFlowsError, join_reasons
 from tasks.health.advice.diagnoses import diagnose
@@ -73,7 +72,7 @@ def compare_with_heads(
 
     Args:
         catalogs: The catalogs from :func:`~tasks.health.advice.newest_backup.read_backups`.
-        deep: See :func:`~tasks.data.copies.missing_data.compare_serving_cluster`.
+        deep: See :func:`~tasks.data.copies.compare_serving_cluster`.
         do_members_agree: Whether they were just seen to have the same data.
     """
     cluster, views = evidence.cluster, evidence.state.views

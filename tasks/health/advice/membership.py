@@ -9,7 +9,8 @@ from tasks.base.overrides import Override
 from tasks.data.cluster import faults
 from tasks.data.cluster.member_ids import find_members_left_behind
 from tasks.data.cluster.state import UNMANAGED_TIMELINE, ClusterState
-from tasks.data.copies.missing_data import MissingData, build_confirmation_command
+from tasks.data.copies import MissingData
+from tasks.data.copies.missing_data import build_confirmation_command
 from tasks.data.copies.restore_choice import build_restore_command
 from tasks.health.advice.data import explain_missing_copy
 from tasks.health.advice.evidence import Evidence, Membership

@@ -10,8 +10,8 @@ from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.promises import CAN_BE_RESTORED, HAS_DATA, IS_BACKED_UP
 from tasks.base.output.units import format_time
 from tasks.base.run import task
-from tasks.data.copies.lost_keys import list_reported_lost_keys
-from tasks.data.copies.missing_data import ClusterComparison, describe_missing_heads, list_pin_reminders
+from tasks.data.copies import ClusterComparison, list_reported_lost_keys
+from tasks.data.copies.missing_data import describe_missing_heads, list_pin_reminders
 from tasks.data.snapshots.backup_age import max_backup_age_seconds
 from tasks.data.snapshots.capture.withheld_uploads import list_withheld_stores
 from tasks.data.snapshots.catalog import Catalog, UnusableNewerData, extend_entry_to_last_change

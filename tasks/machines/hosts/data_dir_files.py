@@ -1,4 +1,4 @@
-"""Names of the files that etcd-flows keeps in a data directory; :mod:`tasks.machines.timelines.record` says more."""
+"""Names of the files in a data directory; :mod:`tasks.machines.timelines.record` says more."""
 
 #: The record of a data directory that etcd has used, and of one that a restore has only prepared.
 TIMELINE_RECORD_FILE, PREPARED_RECORD_FILE = "timeline.json", "prepared.json"
@@ -6,3 +6,5 @@ TIMELINE_RECORD_FILE, PREPARED_RECORD_FILE = "timeline.json", "prepared.json"
 START_EMPTY_MARKER = "start-empty"
 #: Marks the data of a replaced member: it is used only if the operator names it.
 REPLACED_MARKER = "replaced"
+#: The database below a data directory.
+MEMBER_DB_PATH = "member/snap/db"

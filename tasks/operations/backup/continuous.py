@@ -27,9 +27,9 @@ from tasks.base.output.progress import emit
 from tasks.base.output.units import plural
 from tasks.base.run import current_run, task
 from tasks.data.cluster.locking import capture_lock
+from tasks.data.copies import CopySurvey
 from tasks.data.copies.inventory import ClusterRevision
 from tasks.data.copies.marks import list_revision_marks
-from tasks.data.copies.survey import CopySurvey
 from tasks.data.snapshots.capture.segment_backlog import (
     BACKLOG_UPLOAD_SECONDS,
     STORE_PATIENCE_SECONDS,

@@ -15,6 +15,7 @@ from types import TracebackType
 from typing import Self
 
 from tasks.base.config.cluster import Cluster
+from tasks.base.local.scratch import local_scratch_directory
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.artifacts import publish_blocks
 from tasks.base.output.blocks import Notes, Table
@@ -22,7 +23,7 @@ from tasks.base.output.events import awaits_first_backup, publish_error, publish
 from tasks.base.output.progress import emit, report_phase
 from tasks.base.output.units import format_duration, format_size, format_time
 from tasks.base.run import current_run, is_mistake_in_form, task
-from tasks.data.copies.latest import find_snapshot
+from tasks.data.copies import find_snapshot
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry
 from tasks.data.snapshots.format.marks import FailedDrill, VerifiedContents
 from tasks.data.snapshots.repository import Repository
@@ -34,10 +35,8 @@ from tasks.data.snapshots.verify.integrity import (
     record_verification,
 )
 from tasks.data.snapshots.verify.temporary_member import (
-    MEMBER_DISK_OVERHEAD_BYTES,
     EtcdutlSnapshotStatus,
     inspect_temporary_member,
-    local_scratch_directory,
     restore_temporary_data_dir,
     run_temporary_member,
     verify_database_pages,
@@ -52,6 +51,7 @@ from tasks.errors import (
     StoreError,
 )
 from tasks.machines.etcd.client import EtcdClient
+from tasks.machines.etcd.startup import MEMBER_DISK_OVERHEAD_BYTES
 from tasks.machines.releases.etcd_tools import LocalEtcdBinaries, ensure_local_etcd_binaries, release_for_snapshot
 from tasks.operations.monitoring.flow_metrics import run_result_metrics
 from tasks.operations.monitoring.publishing import publish_metrics

@@ -13,10 +13,9 @@ from tasks.base.findings import Finding
 from tasks.base.messages import Command, Message
 from tasks.base.output.events import publish_fault
 from tasks.base.output.progress import emit
-from tasks.data.copies.data_copy import DataCopy
-from tasks.data.copies.lost_keys import LostKeys, find_newly_lost_keys
+from tasks.data.copies import CopySurvey, DataCopy, LostKeys
+from tasks.data.copies.lost_keys import find_newly_lost_keys
 from tasks.data.copies.missing_data import compare_backup_with_earlier_ones, list_outvoted_reminders
-from tasks.data.copies.survey import CopySurvey
 from tasks.data.snapshots.capture.member import read_source_hash
 from tasks.data.snapshots.capture.upload import CompletedBackup
 from tasks.data.snapshots.capture.witness_records import read_witness_records

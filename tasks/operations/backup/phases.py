@@ -18,7 +18,7 @@ from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.progress import emit
 from tasks.base.output.units import format_age, format_size, plural
 from tasks.base.run import Pending
-from tasks.data.copies.latest import find_snapshot
+from tasks.data.copies import find_snapshot
 from tasks.data.copies.missing_data import build_confirmation_command
 from tasks.data.snapshots.capture.member import SnapshotCapture, get_capture_method, open_snapshot_capture
 from tasks.data.snapshots.capture.upload import CompletedBackup, StoredSnapshot, build_backup_request, capture_to_stores

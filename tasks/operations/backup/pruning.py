@@ -18,8 +18,8 @@ from tasks.base.output.units import format_age, format_size, format_time
 from tasks.base.run import task
 from tasks.base.untrusted_input import translate_parse_errors
 from tasks.data.cluster.facts import read_recorded_timelines
+from tasks.data.copies import RetentionDecision
 from tasks.data.copies.mass_removal import keep_all_but_named
-from tasks.data.copies.retention_rules import RetentionDecision
 from tasks.data.snapshots.bundle.current_file import advise_on_outdated_file, judge_by_catalogs, judge_cluster_file
 from tasks.data.snapshots.capture.withheld_uploads import list_withheld_stores
 from tasks.data.snapshots.catalog import Catalog, note_missing_keys, read_catalog

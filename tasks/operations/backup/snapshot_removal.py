@@ -15,11 +15,12 @@ from tasks.base.messages import Command, Message, Wording, join_messages
 from tasks.base.output.progress import emit
 from tasks.base.output.units import format_size, format_time, plural
 from tasks.base.overrides import Override
+from tasks.data.copies import RetentionDecision, RetentionDecisions
 from tasks.data.copies.change_retention import find_segments_before_base
 from tasks.data.copies.mass_removal import describe_mass_expiry, describe_mass_removal, keep_all_but_named
 from tasks.data.copies.restore_sources import find_source_segments, find_unfinished_sources
 from tasks.data.copies.retention import assess_snapshots, list_retention_candidates, may_expire_changes
-from tasks.data.copies.retention_rules import RetentionDecision, RetentionDecisions, decide_retention
+from tasks.data.copies.retention_rules import decide_retention
 from tasks.data.snapshots.backup_age import is_future_dated
 from tasks.data.snapshots.catalog import (
     Catalog,

@@ -14,7 +14,7 @@ from tasks.base.output.events import describe_cause, publish_error, publish_even
 from tasks.base.output.progress import emit, report_phase
 from tasks.base.output.units import format_size, plural
 from tasks.base.run import is_mistake_in_form, task
-from tasks.data.copies.latest import find_snapshot
+from tasks.data.copies import find_snapshot
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry
 from tasks.data.snapshots.format.age_keys import DecryptionKeys
 from tasks.data.snapshots.format.manifest import manifest_key

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 from tasks.base.config.cluster import Host
 from tasks.data.cluster.faults import find_members_to_repair, find_silent_members
 from tasks.data.cluster.state import ClusterState
-from tasks.data.copies.old_directories import find_prepared_heads
+from tasks.data.copies import find_prepared_heads
 from tasks.errors import Refused
 from tasks.machines.install import host_steps
 from tasks.machines.install.binaries import plan_install_etcd, with_installed_version, with_member_version

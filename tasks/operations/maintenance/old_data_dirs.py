@@ -20,9 +20,9 @@ from tasks.base.run import task
 from tasks.base.untrusted_input import translate_parse_errors
 from tasks.data.cluster.readable_snapshots import plan_opening
 from tasks.data.cluster.state import ClusterState
+from tasks.data.copies import SAFETY_SNAPSHOT_KEEP_DAYS, is_directory_stored, preserve_given_up_dir
 from tasks.data.copies.missing_data import describe_missing_heads
-from tasks.data.copies.old_directories import find_heads_on_hosts, is_directory_stored, preserve_given_up_dir
-from tasks.data.copies.retention_rules import SAFETY_SNAPSHOT_KEEP_DAYS
+from tasks.data.copies.old_directories import find_heads_on_hosts
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry
 from tasks.data.snapshots.repository import open_repository
 from tasks.errors import Refused

@@ -15,7 +15,7 @@ from tasks.data.cluster.facts import gather_facts
 from tasks.data.cluster.inspect import inspect_members
 from tasks.data.cluster.quorum import Quorum
 from tasks.data.cluster.state import ClusterState
-from tasks.data.copies.old_directories import find_prepared_heads, preserve_rebuilt_member
+from tasks.data.copies import find_prepared_heads, preserve_rebuilt_member
 from tasks.data.kubernetes.api_server import find_failing_api_servers, plan_api_check, plan_control_plane_restart
 from tasks.errors import HealthCheckFailed, Refused
 from tasks.machines.hosts.kinds import get_host_kind

@@ -21,7 +21,7 @@ from tasks.base.local import state_dir as store
 from tasks.base.local.file_locks import try_lock
 from tasks.base.local.no_links import open_regular_file
 from tasks.data.clients.issued_certificates import IssuedCertificates
-from tasks.data.copies.lost_keys import list_reported_lost_keys
+from tasks.data.copies import list_reported_lost_keys
 from tasks.data.snapshots.backup_age import CLOCK_SKEW_TOLERANCE, max_backup_age_seconds
 from tasks.data.snapshots.catalog import Catalog
 from tasks.data.snapshots.format.marks import VERIFICATION_LEVELS

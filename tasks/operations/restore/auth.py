@@ -10,7 +10,7 @@ from typing import Literal
 
 from tasks.base.messages import Message, Options, Wording
 from tasks.base.overrides import Override
-from tasks.data.copies.loss import AuthLoss
+from tasks.data.copies import AuthLoss
 from tasks.errors import Refused
 from tasks.machines.etcd.members import UNUSED_AUTH, AuthStatus
 lazy from tasks.operations.restore.source import RestoreSource

@@ -16,7 +16,7 @@ from tasks.base.messages import Message, Options, Wording
 from tasks.base.output.keys import format_key
 from tasks.base.output.units import format_duration, format_size, plural
 from tasks.base.overrides import Override
-from tasks.data.snapshots.database.contents import DatabaseContents, DatabaseEdits, DatabaseLease
+from tasks.data.snapshots.database import DatabaseContents, DatabaseEdits, DatabaseLease
 from tasks.data.snapshots.segments.rebuild import FALLBACK_LEASE_TTL_SECONDS
 from tasks.errors import Refused
 from tasks.machines.etcd.quota import QUOTA_FULL_RATIO, is_database_full

@@ -13,20 +13,17 @@ from pathlib import Path
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.local.invoking_user import borrow_input_file
+from tasks.base.local.scratch import check_local_disk_space
 from tasks.base.messages import Command, Message, Options
 from tasks.base.output.progress import emit
 from tasks.base.output.units import format_size, format_time
 from tasks.base.overrides import Override
-from tasks.data.copies.latest import (
-    find_latest_stored_state,
-    find_skipped_newer_snapshots,
-    find_snapshot,
-    list_unusable_newer_data,
-)
+from tasks.data.copies import find_snapshot
+from tasks.data.copies.latest import find_latest_stored_state, find_skipped_newer_snapshots, list_unusable_newer_data
 from tasks.data.copies.stored_copies import list_stored_copies
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry, newer_data_errors
-from tasks.data.snapshots.database.contents import check_local_disk_space
-from tasks.data.snapshots.database.file import Database, read_file_pieces
+from tasks.data.snapshots.database import Database
+from tasks.data.snapshots.database.file import read_file_pieces
 from tasks.data.snapshots.database.unpacking import is_packed_file, unpack_snapshot_file
 from tasks.data.snapshots.format.manifest import ManifestMember
 from tasks.data.snapshots.repository import Repository

@@ -13,7 +13,7 @@ import bcrypt
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.hosts import ClientLogin
 from tasks.base.config.secrets import Secret
-from tasks.data.snapshots.database.contents import DatabaseContents, PasswordUser
+from tasks.data.snapshots.database import DatabaseContents, PasswordUser
 from tasks.errors import Refused
 from tasks.machines.etcd.errors import ADD_LOGIN_REMEDY
 from tasks.machines.etcd.users import MAX_PASSWORD_BYTES

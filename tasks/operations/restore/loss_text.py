@@ -9,8 +9,16 @@ from typing import get_args
 
 from tasks.base.output.keys import format_key
 from tasks.base.output.units import describe_revisions, format_time, plural
-from tasks.data.copies.data_copy import DataCopy
-from tasks.data.copies.loss import AuthLoss, LoggedWrites, LogObstacle, Loss, PreviousHistory, UnreadCopy, UnreadReason
+from tasks.data.copies import (
+    AuthLoss,
+    DataCopy,
+    LoggedWrites,
+    LogObstacle,
+    Loss,
+    PreviousHistory,
+    UnreadCopy,
+    UnreadReason,
+)
 from tasks.data.snapshots.replay.log_tail import LoggedChange
 from tasks.machines.timelines.record import MIN_REVISION_BUMP
 from tasks.operations.restore.contents import describe_leased_keys

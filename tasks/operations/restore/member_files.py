@@ -6,16 +6,11 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from tasks.base.config.cluster import Cluster, Host
+from tasks.base.local.scratch import local_scratch_directory, translate_write_errors
 from tasks.base.untrusted_input import translate_parse_errors
-from tasks.data.snapshots.database.contents import translate_write_errors
 from tasks.data.snapshots.database.excerpt import DatabasePatch, compute_patch
-from tasks.data.snapshots.verify.temporary_member import (
-    MEMBER_DB_PATH,
-    local_scratch_directory,
-    restore_with_etcdutl,
-    revision_bump_flags,
-)
-from tasks.machines.hosts.data_dir_files import PREPARED_RECORD_FILE
+from tasks.data.snapshots.verify.temporary_member import restore_with_etcdutl, revision_bump_flags
+from tasks.machines.hosts.data_dir_files import MEMBER_DB_PATH, PREPARED_RECORD_FILE
 from tasks.machines.install.download import fetch_worker_tools
 from tasks.machines.releases.etcd_tools import LocalEtcdBinaries
 from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS, parse_version

@@ -13,8 +13,8 @@ from tasks.base.messages import Command, Message, Options, Wording
 from tasks.base.run import current_run
 from tasks.data.cluster.disk_space import required_bytes_for_data
 from tasks.data.cluster.state import ClusterState
-from tasks.data.copies.loss import Loss
-from tasks.data.snapshots.database.file import Database
+from tasks.data.copies import Loss
+from tasks.data.snapshots.database import Database
 from tasks.data.snapshots.format.manifest import is_snapshot_id
 from tasks.data.snapshots.segments.recovery_target import RECOVERY_TARGET_PREFIXES
 from tasks.errors import Refused

@@ -9,9 +9,9 @@ from dataclasses import dataclass, replace
 
 from tasks.base.config.cluster import Host
 from tasks.data.cluster.state import ClusterState
-from tasks.data.snapshots.verify.temporary_member import MEMBER_DB_PATH
 from tasks.machines.etcd.etcdctl import print_snapshot_script
 from tasks.machines.etcd.members import with_running_settings
+from tasks.machines.hosts.data_dir_files import MEMBER_DB_PATH
 from tasks.machines.ssh.link_speed import is_worth_compressing
 from tasks.machines.ssh.upload import SimilarData
 from tasks.operations.restore.model import RestoredData

@@ -9,7 +9,7 @@ from functools import partial
 
 from tasks.base.config.cluster import Host
 from tasks.base.output.units import format_size, plural
-from tasks.data.copies.previous_dirs import Replacement
+from tasks.data.copies import Replacement
 from tasks.data.kubernetes.api_server import plan_api_check
 from tasks.data.snapshots.capture.tasks import take_snapshot
 from tasks.data.snapshots.repository.pending_changes import upload_pending_changes

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.current_cluster import use_cluster
+from tasks.base.local.scratch import translate_write_errors
 from tasks.base.output.progress import report_if_slow, report_phase
 from tasks.base.overrides import Override
 from tasks.base.run import task
@@ -19,12 +20,12 @@ from tasks.data.cluster.fencing import members_outside_cluster_file
 from tasks.data.cluster.inspect import refresh_state
 from tasks.data.cluster.member_status import get_current_statuses, hosts_with_running_member
 from tasks.data.cluster.state import ClusterState
-from tasks.data.copies.loss import Loss, UnreadCopy, UnreadReason
+from tasks.data.copies import Loss, UnreadCopy, UnreadReason
 from tasks.data.copies.restored_data import compare_named_source
 from tasks.data.kubernetes.api_server import find_api_servers
-from tasks.data.snapshots.database.contents import DatabaseEdits, append_checksum, edit_database, translate_write_errors
+from tasks.data.snapshots.database import Database, DatabaseEdits
+from tasks.data.snapshots.database.contents import append_checksum, edit_database
 from tasks.data.snapshots.database.excerpt import write_excerpt
-from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.segments.rebuild import write_compacted_copy
 from tasks.errors import EtcdFlowsError
 from tasks.machines.etcd.connect import connect_member

@@ -18,9 +18,9 @@ from tasks.data.snapshots.catalog import Catalog, CatalogEntry
 from tasks.data.snapshots.database.bolt_file import BoltFile
 from tasks.data.snapshots.database.contents import read_auth_status
 from tasks.data.snapshots.repository import open_stored_database
-from tasks.data.snapshots.verify.temporary_member import MEMBER_DB_PATH
 from tasks.errors import EtcdFlowsError
 from tasks.machines.etcd.members import UNUSED_AUTH, AuthStatus
+from tasks.machines.hosts.data_dir_files import MEMBER_DB_PATH
 from tasks.machines.parallel import in_thread, run_on_hosts
 from tasks.machines.ssh.shell import open_shell
 from tasks.operations.restore.auth import PreviousAuth, select_newest_auth

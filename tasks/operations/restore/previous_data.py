@@ -16,6 +16,7 @@ from functools import partial
 
 from tasks.base.config.cluster import Host
 from tasks.base.copy_id import CopyId
+from tasks.base.local.scratch import local_scratch_directory
 from tasks.base.messages import Command, Message
 from tasks.base.output.progress import emit
 from tasks.base.overrides import Override
@@ -27,24 +28,22 @@ from tasks.data.cluster.safety_snapshot import (
     warn_if_not_required,
 )
 from tasks.data.cluster.state import ClusterState, data_dir_timeline_number, unmanaged_timeline_number
-from tasks.data.copies.data_copy import DataCopy
-from tasks.data.copies.loss import Loss, RestoredOrigin, UnreadCopy
+from tasks.data.copies import DataCopy, Loss, Replacement, RestoredOrigin, UnreadCopy
 from tasks.data.copies.preserve import preserve_database
 from tasks.data.copies.previous_dirs import (
     PREVIOUS_DATA_REASON,
-    Replacement,
     describe_interrupted_replacement,
     group_equal_members,
     store_previous_data_dirs,
 )
-from tasks.data.snapshots.capture.data_dir_copy import list_remote_data_dir
-from tasks.data.snapshots.database.file import Database
+from tasks.data.snapshots.database import Database
 from tasks.data.snapshots.format.manifest import SnapshotKind
-from tasks.data.snapshots.verify.temporary_member import MEMBER_DISK_OVERHEAD_BYTES, local_scratch_directory
 from tasks.errors import EtcdFlowsError, InputError, PkiError, StoreError, raise_if_errors
 from tasks.health.advice.evidence import Evidence
+from tasks.machines.etcd.startup import MEMBER_DISK_OVERHEAD_BYTES
 from tasks.machines.hosts.facts import DataDir, HostFacts
 from tasks.machines.install.actions import WriteConfig
+from tasks.machines.install.data_dir_listing import list_remote_data_dir
 from tasks.machines.install.host_steps import unstored_data_path
 from tasks.machines.install.identity import timeline_to_sign
 from tasks.machines.plans.model import Outcome, Phase, RunContext, Stage, Step, StoredDataDir

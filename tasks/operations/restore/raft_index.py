@@ -17,10 +17,11 @@ from pathlib import Path
 
 import google_crc32c
 
+from tasks.base.protobuf import parse_message
 from tasks.data.snapshots.database.bolt_file import BoltEditor, BoltFile
-from tasks.data.snapshots.database.messages import HardState, RaftSnapshot, RaftSnapshotFile, WalSnapshot, parse_message
+from tasks.data.snapshots.database.messages import HardState, RaftSnapshot, RaftSnapshotFile, WalSnapshot
 from tasks.data.snapshots.replay import records
-from tasks.data.snapshots.verify.temporary_member import MEMBER_DB_PATH
+from tasks.machines.hosts.data_dir_files import MEMBER_DB_PATH
 from tasks.machines.timelines.record import timeline_start_time
 from tasks.operations.restore.model import Restore
 

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.copy_id import CopyId
+from tasks.base.local.scratch import local_scratch_directory
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.next_steps import NextStep, run_step
 from tasks.base.output.progress import emit
@@ -16,9 +17,8 @@ from tasks.base.run import task
 from tasks.base.untrusted_input import to_printable_text
 from tasks.data.cluster.faults import usable_timelines
 from tasks.data.cluster.state import ClusterState
-from tasks.data.snapshots.database.contents import DatabaseContents
+from tasks.data.snapshots.database import DatabaseContents
 from tasks.data.snapshots.format.manifest import is_name_of_snapshot
-from tasks.data.snapshots.verify.temporary_member import local_scratch_directory
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.health.advice.diagnoses import diagnose
 from tasks.health.advice.evidence import Evidence

@@ -14,7 +14,7 @@ from tasks.base.output.progress import emit
 from tasks.base.output.units import plural
 from tasks.base.overrides import Override
 from tasks.data.cluster.state import UNMANAGED_TIMELINE, ClusterState
-from tasks.data.copies.data_copy import DataCopy
+from tasks.data.copies import CopySurvey, DataCopy
 from tasks.data.copies.host_copies import describe_read_data_dir, read_running_members
 from tasks.data.copies.inventory import Inventory
 from tasks.data.copies.last_writes import add_last_writes, add_last_writes_to_named_data, has_logged_writes
@@ -22,10 +22,9 @@ from tasks.data.copies.latest import find_skipped_newer_snapshots
 from tasks.data.copies.member_database import read_member_database
 from tasks.data.copies.restore_choice import RestoreSurvey, choose_data_to_restore, copy_named_data_dir
 from tasks.data.copies.restored_data import compare_only_head
-from tasks.data.copies.survey import CopySurvey
 from tasks.data.snapshots.capture.data_dir_reader import DataDirReader
 from tasks.data.snapshots.catalog import Catalog, find_named_snapshot
-from tasks.data.snapshots.database.file import Database
+from tasks.data.snapshots.database import Database
 from tasks.data.snapshots.database.unpacking import is_packed_file
 from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.repository.pending_changes import open_repository_with_pending_changes

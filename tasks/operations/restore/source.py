@@ -7,11 +7,10 @@ from dataclasses import dataclass, field
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.copy_id import CopyId
+from tasks.data.copies import LoggedWrites, Loss
 from tasks.data.copies.last_writes import LastWrites
-from tasks.data.copies.loss import LoggedWrites, Loss
 from tasks.data.snapshots.catalog import Catalog, UnusableNewerData
-from tasks.data.snapshots.database.contents import DatabaseContents
-from tasks.data.snapshots.database.file import Database
+from tasks.data.snapshots.database import Database, DatabaseContents
 from tasks.data.snapshots.format.manifest import ManifestMember
 from tasks.machines.timelines.record import TimelineSource
 

@@ -8,8 +8,8 @@ from tasks.base.messages import Message, Options
 from tasks.base.output.progress import emit
 from tasks.base.overrides import Override
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry
+from tasks.data.snapshots.database import Database
 from tasks.data.snapshots.database.contents import read_database_auth
-from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.format.manifest import IMPORTED_KINDS
 from tasks.data.snapshots.repository import reopen_repository
 from tasks.data.snapshots.segments.files import segment_sort_key

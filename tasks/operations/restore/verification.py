@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from tasks.base.config.cluster import Host
+from tasks.base.local.scratch import local_scratch_directory
 from tasks.base.messages import Command, Message
 from tasks.base.output.progress import emit
 from tasks.base.output.units import plural
@@ -20,12 +21,7 @@ from tasks.data.cluster.hashes import (
     has_equal_hashes,
 )
 from tasks.data.snapshots.capture.remote_database import read_remote_database_revision
-from tasks.data.snapshots.verify.temporary_member import (
-    MEMBER_DISK_OVERHEAD_BYTES,
-    TemporaryMemberFailed,
-    local_scratch_directory,
-    serve_snapshot_temporarily,
-)
+from tasks.data.snapshots.verify.temporary_member import TemporaryMemberFailed, serve_snapshot_temporarily
 from tasks.errors import CommandFailed, HealthCheckFailed, Refused, SnapshotDamaged, SnapshotError
 from tasks.machines.etcd.connect import connect_member
 from tasks.machines.etcd.errors import HistoryCompacted
@@ -33,6 +29,7 @@ from tasks.machines.etcd.members import (
     MemberStatus,
     hashkv_timeout,
 )
+from tasks.machines.etcd.startup import MEMBER_DISK_OVERHEAD_BYTES
 from tasks.machines.install.actions import readiness_timeout, wait_until_ready
 from tasks.machines.install.download import fetch_worker_tools
 from tasks.machines.parallel import run_on_hosts

@@ -8,7 +8,7 @@ from tasks.base.run import task
 from tasks.data.cluster.facts import read_current_timeline
 from tasks.data.cluster.keyspace import Keyspace
 from tasks.data.cluster.locking import capture_lock
-from tasks.data.copies.latest import find_snapshot
+from tasks.data.copies import find_snapshot
 from tasks.data.snapshots.capture.tasks import take_snapshot
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry
 from tasks.data.snapshots.repository import open_repository

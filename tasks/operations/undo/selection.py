@@ -13,7 +13,7 @@ from tasks.data.kubernetes.keys import (
     parse_kubernetes_key,
     resource_key_prefixes,
 )
-from tasks.data.snapshots.database.contents import DatabaseLease
+from tasks.data.snapshots.database import DatabaseLease
 from tasks.errors import InputError
 
 #: Up to this number, keys are read one by one; more of them are read in ranges.

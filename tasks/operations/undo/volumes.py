@@ -19,9 +19,9 @@ from pydantic_core import from_json
 from tasks.base.messages import Command, Message, Options
 from tasks.base.output.keys import format_key, format_key_argument
 from tasks.base.output.units import plural
+from tasks.base.protobuf_fields import iter_protobuf_fields
 from tasks.data.cluster.keyspace import KeyRange, OldAndNewKey, prefix_key_range
 from tasks.data.kubernetes.keys import KUBERNETES_PROTOBUF_MAGIC, parse_kubernetes_metadata
-from tasks.data.snapshots.database.protobuf import iter_protobuf_fields
 from tasks.errors import Refused
 from tasks.operations.undo.outcomes import KeyOutcome
 

@@ -23,22 +23,17 @@ from pathlib import Path
 
 from tasks.base.config.cluster import Cluster, DrillHost, Host
 from tasks.base.config.etcd import admin_common_names
-from tasks.base.local.scratch import get_scratch_parent
+from tasks.base.local.scratch import get_scratch_parent, local_scratch_directory
 from tasks.base.messages import Message, Wording
-from tasks.data.snapshots.capture.data_dir_copy import DataDirListing, list_remote_data_dir
 from tasks.data.snapshots.capture.member import open_snapshot_capture
-from tasks.data.snapshots.database.contents import (
-    SECTOR_BYTES,
-    DatabaseEdits,
-    append_checksum,
-    edit_database,
-    read_database_auth,
-)
-from tasks.data.snapshots.verify.temporary_member import MEMBER_DISK_OVERHEAD_BYTES, local_scratch_directory
+from tasks.data.snapshots.database import DatabaseEdits
+from tasks.data.snapshots.database.contents import SECTOR_BYTES, append_checksum, edit_database, read_database_auth
 from tasks.errors import EtcdFlowsError, SnapshotError
 from tasks.machines.etcd.connect import ReachableMembers, find_reachable_members
+from tasks.machines.etcd.startup import MEMBER_DISK_OVERHEAD_BYTES
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.install.config import render_etcd_env
+from tasks.machines.install.data_dir_listing import DataDirListing, list_remote_data_dir
 from tasks.machines.releases.etcd_versions import minor_version_of
 from tasks.machines.ssh.download import pull_file
 from tasks.machines.ssh.shell import open_shell

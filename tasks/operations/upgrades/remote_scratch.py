@@ -2,7 +2,7 @@
 
 It needs no root access there. A watchdog on the machine ends what runs in it and removes it if the worker sends no more
 heartbeats; the next rehearsal there removes what a reboot has left. If the login is root's, etcd's programs
-run as in :mod:`tasks.data.snapshots.verify.unprivileged`.
+run as in :mod:`tasks.base.local.unprivileged`.
 """
 
 import contextlib
@@ -12,10 +12,10 @@ from dataclasses import replace
 
 from tasks.base.config.cluster import DrillHost
 from tasks.base.config.release import RELEASE_ARCH_BY_MACHINE, ReleaseSpec
+from tasks.base.local.unprivileged import DROP_ROOT_COMMAND, UNPRIVILEGED_ID
 from tasks.base.output.units import format_size
-from tasks.data.snapshots.verify.temporary_member import MIN_READ_BYTES_PER_SECOND
-from tasks.data.snapshots.verify.unprivileged import DROP_ROOT_COMMAND, UNPRIVILEGED_ID
 from tasks.errors import EtcdFlowsError, SnapshotError
+from tasks.machines.etcd.startup import MIN_READ_BYTES_PER_SECOND
 from tasks.machines.install.binaries import InstallRelease, install_etcd_release
 from tasks.machines.releases.etcd_tools import fetch_etcd_release
 from tasks.machines.ssh.scripts import load_script, shell_assignments

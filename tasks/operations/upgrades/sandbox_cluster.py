@@ -10,10 +10,10 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
 from tasks.base.config.cluster import Cluster, Host, bracket_ipv6, is_ip_address
-from tasks.data.snapshots.verify.temporary_member import temporary_member_timeout
 from tasks.errors import CommandFailed, EtcdFlowsError
 from tasks.machines.etcd.etcdctl import etcdctl_command_line, parse_hashkv
 from tasks.machines.etcd.members import HashKV, MemberListEntry, hashkv_timeout, parse_member_list
+from tasks.machines.etcd.startup import temporary_member_timeout
 from tasks.machines.hosts.env_file import render_env_file
 from tasks.machines.hosts.service_logs import find_failure_in_log
 from tasks.machines.install.config import render_etcd_env

@@ -14,12 +14,12 @@ from tasks.base.config.current_cluster import use_cluster
 from tasks.base.config.hosts import ClientLogin
 from tasks.base.config.secrets import SecretRef
 from tasks.data.snapshots.database.contents import DatabaseEdits, edit_database
-from tasks.data.snapshots.verify.temporary_member import MEMBER_DB_PATH
 from tasks.errors import AccessDenied, HostError
 from tasks.machines.etcd.connect import connect_endpoint, connect_member
 from tasks.machines.etcd.connection import MemberConnection
 from tasks.machines.etcd.errors import DatabaseFull, HistoryCompacted, LoginFailed
 from tasks.machines.etcd.members import WITNESS_TTL_SECONDS, AuthStatus, parse_alarms
+from tasks.machines.hosts.data_dir_files import MEMBER_DB_PATH
 from tasks.machines.hosts.kinds.own_setup import ETCDCTL_CERT_NAME
 from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
 from tasks.machines.ssh.shell import Shell, close_all_connections

@@ -18,10 +18,10 @@ from tasks.base.config.hosts import ClientLogin
 from tasks.base.config.secrets import SecretRef
 from tasks.base.findings import Finding
 from tasks.data.snapshots.database.contents import DatabaseEdits, edit_database
-from tasks.data.snapshots.verify.temporary_member import MEMBER_DB_PATH
 from tasks.errors import AccessDenied, HealthCheckFailed, TransientHostError
 from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.etcd.etcdctl import EtcdctlConnection
+from tasks.machines.hosts.data_dir_files import MEMBER_DB_PATH
 from tasks.machines.hosts.lock import acquire_cluster_lock, new_lock_owner
 from tasks.machines.install.actions import wait_until_ready
 from tasks.machines.plans.model import Outcome, RunContext, make_plan

@@ -36,12 +36,12 @@ from tasks.base.output.plain import format_plain
 from tasks.base.output.progress import subscribe_to_progress
 from tasks.base.output.report import FlowFailed
 from tasks.data.cluster.facts import member_fact_query
-from tasks.data.snapshots.capture.data_dir_copy import list_remote_data_dir
 from tasks.errors import CommandFailed, EtcdFlowsError, replace_control_chars, to_single_line
 from tasks.machines.etcd.etcdctl import EtcdctlConnection
 from tasks.machines.hosts.facts import HostFacts, record_copy_name
 from tasks.machines.hosts.gather import read_host_facts
 from tasks.machines.hosts.lock import ClusterLock, acquire_cluster_lock, new_lock_owner, read_lock_owners
+from tasks.machines.install.data_dir_listing import list_remote_data_dir
 from tasks.machines.install.download import fetch_etcd_releases
 from tasks.machines.pki.authority import load_ca
 from tasks.machines.plans.model import HostAction, Outcome, Plan, RunContext

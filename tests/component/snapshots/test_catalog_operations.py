@@ -15,6 +15,7 @@ import pytest
 
 from flows.reports.prune import PruneReport
 from tasks.base.config.snapshots import RetentionSettings
+from tasks.base.local.scratch import local_scratch_directory
 from tasks.data.copies.latest import find_snapshot
 from tasks.data.snapshots.capture.importing import import_database
 from tasks.data.snapshots.capture.upload import BackupRequest, UploadTarget
@@ -27,11 +28,7 @@ from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.data.snapshots.stores.s3 import S3Store
 from tasks.data.snapshots.verify.integrity import record_verification, verify_snapshot_copy
-from tasks.data.snapshots.verify.temporary_member import (
-    SnapshotInspection,
-    inspect_snapshot_file,
-    local_scratch_directory,
-)
+from tasks.data.snapshots.verify.temporary_member import SnapshotInspection, inspect_snapshot_file
 from tasks.errors import InputError, SnapshotError
 from tasks.machines.etcd.members import HashKV
 from tasks.machines.releases.etcd_tools import LocalEtcdBinaries

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tasks.base.local.scratch import local_scratch_directory
 from tasks.data.snapshots.database.contents import (
     DatabaseContents,
     DatabaseEdits,
@@ -18,7 +19,6 @@ from tasks.data.snapshots.database.contents import (
 )
 from tasks.data.snapshots.verify.temporary_member import (
     TEMP_MEMBER_RESTORE_FLAGS,
-    local_scratch_directory,
     run_temporary_member,
     serve_snapshot_temporarily,
     verify_database_pages,

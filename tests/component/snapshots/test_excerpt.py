@@ -7,17 +7,17 @@ from pathlib import Path
 
 import pytest
 
+from tasks.base.local.scratch import local_scratch_directory
 from tasks.data.snapshots.capture.remote_database import read_remote_database_revision
 from tasks.data.snapshots.database.bolt_file import BoltFile, BoltItem
 from tasks.data.snapshots.database.contents import DatabaseEdits, append_checksum, edit_database, read_database_contents
 from tasks.data.snapshots.database.excerpt import write_excerpt
 from tasks.data.snapshots.verify.temporary_member import (
-    MEMBER_DB_PATH,
-    local_scratch_directory,
     restore_temporary_data_dir,
     run_temporary_member,
     verify_database_pages,
 )
+from tasks.machines.hosts.data_dir_files import MEMBER_DB_PATH
 from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS
 from tasks.machines.ssh.shell import Shell
 from tests.support.etcd.members import Member, raw_client, write_random_changes

@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from tasks.base.local.scratch import local_scratch_directory
 from tasks.data.snapshots.database.contents import append_checksum
 from tasks.data.snapshots.segments.rebuild import replay_changes_to_target, truncate_to_revision, write_compacted_copy
 from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
-from tasks.data.snapshots.verify.temporary_member import local_scratch_directory, serve_snapshot_temporarily
+from tasks.data.snapshots.verify.temporary_member import serve_snapshot_temporarily
 from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS
 from tasks.operations.backup.change_watcher import ChangeWatcher

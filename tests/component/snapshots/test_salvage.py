@@ -31,8 +31,9 @@ from tasks.data.snapshots.database.contents import CHECKSUM_TRAILER_BYTES, appen
 from tasks.data.snapshots.salvage.pages import DamagedFile
 from tasks.data.snapshots.salvage.snapshot import salvage_database
 from tasks.data.snapshots.segments.rebuild import FALLBACK_LEASE_TTL_SECONDS
-from tasks.data.snapshots.verify.temporary_member import MEMBER_DB_PATH, TEMP_MEMBER_RESTORE_FLAGS
+from tasks.data.snapshots.verify.temporary_member import TEMP_MEMBER_RESTORE_FLAGS
 from tasks.errors import InputError, SnapshotDamaged
+from tasks.machines.hosts.data_dir_files import MEMBER_DB_PATH
 from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION
 from tests.support.cli.outputs import assert_matches_schema, invoke
 from tests.support.etcd.members import raw_client

@@ -9,14 +9,13 @@ from pathlib import Path
 
 import pytest
 
+from tasks.base.local.scratch import local_scratch_directory, remove_abandoned_scratch_dirs
+from tasks.base.local.unprivileged import UNPRIVILEGED_ID
 from tasks.data.snapshots.verify.temporary_member import (
     inspect_snapshot_file,
-    local_scratch_directory,
-    remove_abandoned_scratch_dirs,
     restore_temporary_data_dir,
     serve_snapshot_temporarily,
 )
-from tasks.data.snapshots.verify.unprivileged import UNPRIVILEGED_ID
 from tasks.errors import SnapshotError
 from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.releases.etcd_tools import LocalEtcdBinaries

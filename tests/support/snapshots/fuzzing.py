@@ -17,6 +17,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from tasks.base.protobuf_fields import iter_protobuf_fields
 from tasks.data.copies.last_writes import LogPosition, find_obstacle, list_logged_writes
 from tasks.data.kubernetes.encryption import sample_stored_values
 from tasks.data.snapshots.database.bolt_file import BoltEditor, BoltFile, encode_meta_page
@@ -26,7 +27,6 @@ from tasks.data.snapshots.database.contents import (
     edit_database,
     read_database_contents,
 )
-from tasks.data.snapshots.database.protobuf import iter_protobuf_fields
 from tasks.data.snapshots.replay import records
 from tasks.data.snapshots.replay.log_tail import LogTail
 from tasks.data.snapshots.replay.member_log import read_member_log

@@ -7,9 +7,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from tasks.data.snapshots.database.bolt_file import META_PAGES_BYTES, parse_meta_pages
-from tasks.data.snapshots.verify.temporary_member import MEMBER_DB_PATH, TEMP_MEMBER_RESTORE_FLAGS
+from tasks.data.snapshots.verify.temporary_member import TEMP_MEMBER_RESTORE_FLAGS
 from tasks.errors import HostError
 from tasks.machines.etcd.rpc import KeyValue
+from tasks.machines.hosts.data_dir_files import MEMBER_DB_PATH
 from tests.lab.system import LabError
 from tests.support.etcd import debian_etcd
 from tests.support.snapshots.real_databases import find_programs, read_keys, run_etcd

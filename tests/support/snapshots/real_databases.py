@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tasks.data.snapshots.verify.temporary_member import (
-    MEMBER_DB_PATH,
     TEMP_MEMBER_CLIENT_SOCKET,
     TEMP_MEMBER_RESTORE_FLAGS,
     temporary_member_flags,
@@ -18,6 +17,7 @@ from tasks.errors import HostError
 from tasks.machines.etcd.client import EtcdClient, connect_etcd_socket
 from tasks.machines.etcd.members import HashKV
 from tasks.machines.etcd.rpc import KeyValue
+from tasks.machines.hosts.data_dir_files import MEMBER_DB_PATH
 from tests.lab.system import wait_until
 from tests.support.etcd import debian_etcd
 from tests.support.etcd.members import raw_client, require_binaries

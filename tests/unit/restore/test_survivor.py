@@ -8,10 +8,10 @@ import pytest
 from flows.disaster_restore import plan_restore
 from tasks.base.copy_id import CopyId
 from tasks.data.cluster.member_status import find_unready_members, predict_unready_members
-from tasks.data.snapshots.capture.data_dir_copy import DataDirFile, DataDirListing
 from tasks.errors import CommandFailed, EtcdFlowsError, HostUnreachable
 from tasks.machines.etcd.errors import QuorumMissing
 from tasks.machines.etcd.members import MemberListEntry
+from tasks.machines.install.data_dir_listing import DataDirFile, DataDirListing
 from tasks.machines.install.data_dirs import IDLE_MEMBER_KILL_SECONDS, StopAndHoldMember
 from tasks.operations.restore.model import Restore
 from tasks.operations.restore.nearby_data import find_nearby_data

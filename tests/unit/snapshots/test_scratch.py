@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tasks.data.snapshots.verify.temporary_member import local_scratch_directory
+from tasks.base.local.scratch import local_scratch_directory
 
 ROOT = Path(__file__).parents[3]
 #: These keep only sockets, host keys and short logs in Python's temporary directory.

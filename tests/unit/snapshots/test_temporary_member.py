@@ -9,10 +9,10 @@ from tasks.data.snapshots.verify.temporary_member import (
     etcdutl_restore_error,
     parse_etcdutl_status,
     temporary_member_start_error,
-    temporary_member_timeout,
     verify_database_pages,
 )
 from tasks.errors import SnapshotDamaged, SnapshotError
+from tasks.machines.etcd.startup import temporary_member_timeout
 from tasks.machines.releases.etcd_tools import LocalEtcdBinaries
 
 

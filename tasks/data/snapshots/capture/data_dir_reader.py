@@ -15,33 +15,27 @@ from pathlib import Path
 from tasks.base.config.cluster import Cluster, Host
 from tasks.base.config.release import ReleaseSpec
 from tasks.base.copy_id import CopyId
+from tasks.base.local.scratch import check_local_disk_space
 from tasks.base.messages import Message, Wording
 from tasks.base.output.progress import emit
 from tasks.base.output.units import format_size
 from tasks.data.snapshots.capture import data_dir_copy
-from tasks.data.snapshots.capture.data_dir_copy import DataDirListing
 from tasks.data.snapshots.capture.member import SnapshotSourceFacts, manifest_members_from_config
 from tasks.data.snapshots.database.bolt_file import BoltFile
-from tasks.data.snapshots.database.contents import (
-    append_checksum,
-    check_local_disk_space,
-    hash_file,
-)
+from tasks.data.snapshots.database.contents import append_checksum, hash_file
 from tasks.data.snapshots.database.file import Database, DataDirProblem
 from tasks.data.snapshots.format.manifest import CORRUPT_ALARM_NOTE
 from tasks.data.snapshots.replay.log_tail import LogTail
 from tasks.data.snapshots.replay.member_log import MemberLog, read_member_log
 from tasks.data.snapshots.replay.scratch_member import replay_log
 from tasks.data.snapshots.replay.selection import RAFT_BUCKETS, Buckets, Replay, select_all_entries, select_entries
-from tasks.data.snapshots.verify.temporary_member import (
-    MEMBER_DISK_OVERHEAD_BYTES,
-    TemporaryMemberFailed,
-    verify_database_pages,
-)
+from tasks.data.snapshots.verify.temporary_member import TemporaryMemberFailed, verify_database_pages
 from tasks.errors import EtcdFlowsError, HostError, SnapshotDamaged, SnapshotError
 from tasks.machines.etcd.members import AuthStatus
+from tasks.machines.etcd.startup import MEMBER_DISK_OVERHEAD_BYTES
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.install.binaries import installed_etcd_version
+from tasks.machines.install.data_dir_listing import DataDirListing, list_local_data_dir, list_remote_data_dir
 from tasks.machines.parallel import ContextThreadPool
 from tasks.machines.releases.etcd_tools import LocalEtcdBinaries, ensure_local_etcd_binaries, release_for_snapshot
 from tasks.machines.releases.etcd_versions import minor_version_of, parse_version
@@ -92,7 +86,7 @@ class DataDirReader:
             EtcdFlowsError: The host or this machine has failed.
         """
         shell = Shell(host)
-        listing = data_dir_copy.list_remote_data_dir(shell, directory)
+        listing = list_remote_data_dir(shell, directory)
         for copy in self.earlier_copies:
             if copy.listing == listing and copy.tail and 0 < copy.tail.applied_index <= index:
                 return LogTail.from_log(listing.where, copy.tail.log, index)
@@ -133,7 +127,7 @@ class DataDirReader:
                 raise
         emit("info", "etcd does not stay up, but keeps writing to its data: stopping it for the copy", host=host.name)
         with data_dir_copy.stop_etcd_temporarily(shell):
-            listing = replace(data_dir_copy.list_remote_data_dir(shell, listing.directory), where=listing.where)
+            listing = replace(list_remote_data_dir(shell, listing.directory), where=listing.where)
             return listing, copy_files(listing, target, shell)
 
     def _create_target(self, host: Host) -> Path:
@@ -246,10 +240,7 @@ def _list_files(host: Host, directory: str | Path, *, is_local: bool) -> DataDir
     path = Path(directory)
     is_database_only = path.name == "db"
     path = path.parent if is_database_only else path
-    if is_local:
-        listing = data_dir_copy.list_local_data_dir(path)
-    else:
-        listing = data_dir_copy.list_remote_data_dir(Shell(host), str(path))
+    listing = list_local_data_dir(path) if is_local else list_remote_data_dir(Shell(host), str(path))
     if is_database_only and listing.database_path:
         return replace(listing, files=tuple(file for file in listing.files if file.path == listing.database_path))
     return listing

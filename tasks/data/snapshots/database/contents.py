@@ -13,21 +13,17 @@ the rest.
 
 import hashlib
 import re
-import shutil
 import struct
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal, NamedTuple, get_args
 
-from tasks.base.messages import Message, Options
 from tasks.base.output.progress import report_if_slow
-from tasks.base.output.units import format_size
+from tasks.base.protobuf import parse_message
+from tasks.base.protobuf_fields import read_varint
 from tasks.data.snapshots.database.bolt_file import PAGE_SIZES, BoltEditor, BoltFile, BoltItem
-from tasks.data.snapshots.database.messages import AlarmMember, KeyValue, Lease, User, UserOptions, parse_message
-from tasks.data.snapshots.database.protobuf import read_varint
-from tasks.errors import SnapshotError
+from tasks.data.snapshots.database.messages import AlarmMember, KeyValue, Lease, User, UserOptions
 from tasks.machines.etcd.members import WITNESS_TTL_SECONDS, AuthStatus
 from tasks.machines.hosts.json_records import parse_json_object
 
@@ -297,38 +293,6 @@ def _encode_root_user(name: bytes, password_hash: bytes) -> bytes:
     """Encode an ``authpb.User`` with the role root; the hash is empty for a user without a password."""
     credentials = {"password": password_hash} if password_hash else {"options": UserOptions(no_password=True)}
     return bytes(User(name=name, roles=[b"root"], **credentials).SerializeToString())
-
-
-def check_local_disk_space(directory: Path, needed_bytes: int) -> None:
-    """Check that a directory's disk has ``needed_bytes`` bytes free.
-
-    Raises:
-        SnapshotError: It has less.
-    """
-    free = shutil.disk_usage(directory).free
-    if free < needed_bytes:
-        raise SnapshotError(
-            f"{directory} on this machine has {format_size(free)} free, {format_size(needed_bytes)} is needed",
-            state="nothing was written there",
-            remedy=Message(
-                "free up disk space there, or choose a directory on another disk (with TMPDIR, or with ",
-                Options("--scratch"),
-                ", if the command has that option)",
-            ),
-        )
-
-
-@contextmanager
-def translate_write_errors(directory: Path) -> Iterator[None]:
-    """Raise a ``SnapshotError`` if the block fails to write a copy of some data in a directory of this machine."""
-    try:
-        yield
-    except OSError as error:
-        raise SnapshotError(
-            f"could not write a copy of the data in {directory}: {error.strerror}",
-            state="the data was only read",
-            remedy="free up disk space there, then run again",
-        ) from error
 
 
 def read_database_auth(path: Path) -> AuthStatus:

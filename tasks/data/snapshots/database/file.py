@@ -10,7 +10,7 @@ from typing import Literal, Self
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.copy_id import CopyId
-from tasks.data.snapshots.capture.data_dir_copy import DataDirListing
+from tasks.base.local.scratch import local_scratch_directory
 from tasks.data.snapshots.capture.member import SnapshotSourceFacts
 from tasks.data.snapshots.database.bolt_file import BoltFile
 from tasks.data.snapshots.database.contents import (
@@ -24,13 +24,10 @@ from tasks.data.snapshots.database.contents import (
 from tasks.data.snapshots.database.unpacking import detect_file_format, not_a_database_error
 from tasks.data.snapshots.replay.log_tail import LogTail
 from tasks.data.snapshots.segments.recovery_target import RebuiltState
-from tasks.data.snapshots.verify.temporary_member import (
-    local_scratch_directory,
-    serve_snapshot_temporarily,
-    verify_database_pages,
-)
+from tasks.data.snapshots.verify.temporary_member import serve_snapshot_temporarily, verify_database_pages
 from tasks.errors import InputError, SnapshotDamaged
 from tasks.machines.etcd.members import HashKV
+from tasks.machines.install.data_dir_listing import DataDirListing
 from tasks.machines.install.download import fetch_worker_tools
 from tasks.machines.parallel import ContextThreadPool
 from tasks.machines.releases.etcd_tools import LocalEtcdBinaries

@@ -21,10 +21,11 @@ from pathlib import Path
 from typing import IO, Any
 
 from tasks.base.config.cluster import Cluster
+from tasks.base.local.scratch import check_local_disk_space
 from tasks.base.messages import NO_CLUSTER, Command, Message, Options
 from tasks.base.output.progress import emit, report_if_slow
 from tasks.base.output.units import format_size, replace_unprintable
-from tasks.data.snapshots.database.contents import CHECKSUM_TRAILER_BYTES, SECTOR_BYTES, check_local_disk_space
+from tasks.data.snapshots.database.contents import CHECKSUM_TRAILER_BYTES, SECTOR_BYTES
 from tasks.data.snapshots.format.age import age_decrypt
 from tasks.data.snapshots.format.age_keys import load_decryption_keys
 from tasks.errors import DecryptionError, EtcdFlowsError, InputError, SnapshotDamaged, SnapshotError

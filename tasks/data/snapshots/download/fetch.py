@@ -20,6 +20,7 @@ from tasks.base.copy_id import CopyId
 from tasks.base.local.durable import rename_durably, write_back_early
 from tasks.base.local.file_locks import try_lock
 from tasks.base.local.output_files import check_name_unused
+from tasks.base.local.scratch import check_local_disk_space
 from tasks.base.messages import Message, Options
 from tasks.base.output.progress import ProgressMeter
 from tasks.data.snapshots.catalog import CatalogEntry
@@ -29,7 +30,6 @@ from tasks.data.snapshots.database.contents import (
     DatabaseDigest,
     SnapshotHasher,
     append_checksum,
-    check_local_disk_space,
 )
 from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.display.snapshots import describe_rebuilt_state

@@ -5,6 +5,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, Literal, NamedTuple
 
+from tasks.base.protobuf import parse_message
 from tasks.data.snapshots.database.messages import (
     DeleteRangeRequest,
     InternalRaftRequest,
@@ -12,7 +13,6 @@ from tasks.data.snapshots.database.messages import (
     LeaseRevokeRequest,
     PutRequest,
     TxnRequest,
-    parse_message,
 )
 from tasks.data.snapshots.replay.member_log import MemberLog, read_requests
 from tasks.machines.etcd.members import WITNESS_TTL_SECONDS

@@ -16,6 +16,7 @@ from typing import Literal, NamedTuple
 
 from tasks.base.output.progress import ProgressMeter
 from tasks.base.output.units import plural
+from tasks.base.protobuf import parse_exact_message, parse_message
 from tasks.data.snapshots.database.messages import (
     ConfChange,
     Entry,
@@ -23,8 +24,6 @@ from tasks.data.snapshots.database.messages import (
     InternalRaftRequest,
     WalMetadata,
     WalSnapshot,
-    parse_exact_message,
-    parse_message,
 )
 from tasks.data.snapshots.replay import records
 from tasks.data.snapshots.replay.records import Interruption, LogRecord

@@ -15,8 +15,9 @@ from typing import Literal, NamedTuple
 
 import google_crc32c
 
+from tasks.base.protobuf import parse_message
 from tasks.data.snapshots.database.contents import SECTOR_BYTES
-from tasks.data.snapshots.database.messages import WalRecord, parse_message
+from tasks.data.snapshots.database.messages import WalRecord
 
 METADATA_RECORD, ENTRY_RECORD, STATE_RECORD, CHECKSUM_RECORD, SNAPSHOT_RECORD = 1, 2, 3, 4, 5
 

@@ -13,19 +13,17 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from tasks.base.local.scratch import local_scratch_directory, translate_write_errors
 from tasks.base.output.progress import report_if_slow
 from tasks.data.snapshots.database.bolt_file import BoltEditor, BoltFile, create_empty_bolt_file
-from tasks.data.snapshots.database.contents import COMPACTION_META_KEYS, translate_write_errors
+from tasks.data.snapshots.database.contents import COMPACTION_META_KEYS
 from tasks.data.snapshots.database.messages import ConfChange, Entry, HardState, WalMetadata, WalSnapshot
 from tasks.data.snapshots.replay import records
 from tasks.data.snapshots.replay.member_log import MEMBER_CHANGE_ENTRY, read_requests
 from tasks.data.snapshots.replay.selection import Replay
-from tasks.data.snapshots.verify.temporary_member import (
-    MEMBER_DB_PATH,
-    local_scratch_directory,
-    run_etcd_until,
-)
+from tasks.data.snapshots.verify.temporary_member import run_etcd_until
 from tasks.errors import SnapshotDamaged
+from tasks.machines.hosts.data_dir_files import MEMBER_DB_PATH
 from tasks.machines.releases.etcd_tools import LocalEtcdBinaries
 from tasks.machines.releases.etcd_versions import parse_version
 

@@ -47,9 +47,9 @@ from tasks.errors import (
     join_remedies,
     raise_if_errors,
 )
+lazy from tasks.base.local.scratch import local_scratch_directory
 lazy from tasks.data.snapshots.database.file import Database
 lazy from tasks.data.snapshots.download.fetch import download_snapshot
-lazy from tasks.data.snapshots.verify.temporary_member import local_scratch_directory
 
 
 @dataclass(frozen=True)

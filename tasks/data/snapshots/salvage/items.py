@@ -9,17 +9,10 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
+from tasks.base.protobuf import parse_exact_message, parse_message
+from tasks.base.protobuf_fields import iter_protobuf_fields
 from tasks.data.snapshots.database.contents import SECTOR_BYTES
-from tasks.data.snapshots.database.messages import (
-    AlarmMember,
-    KeyValue,
-    Lease,
-    Role,
-    User,
-    parse_exact_message,
-    parse_message,
-)
-from tasks.data.snapshots.database.protobuf import iter_protobuf_fields
+from tasks.data.snapshots.database.messages import AlarmMember, KeyValue, Lease, Role, User
 from tasks.data.snapshots.salvage.pages import Item, Leaf
 from tasks.machines.hosts.json_records import parse_json_object
 

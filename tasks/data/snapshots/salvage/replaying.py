@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tasks.base.config.release import RELEASES_VARIABLE, ReleaseSpec
+from tasks.base.local.scratch import local_scratch_directory
 from tasks.data.snapshots.replay.member_log import MemberLog
 from tasks.data.snapshots.replay.scratch_member import replay_log
 from tasks.data.snapshots.replay.selection import Replay, select_all_entries, select_entries
@@ -21,11 +22,7 @@ from tasks.data.snapshots.salvage.pages import DamagedFile
 from tasks.data.snapshots.salvage.reading import Reading, read_database, read_state
 from tasks.data.snapshots.salvage.verdict import Replayed
 from tasks.data.snapshots.salvage.writing import UNCHANGED_STATE, write_database
-from tasks.data.snapshots.verify.temporary_member import (
-    TemporaryMemberFailed,
-    local_scratch_directory,
-    verify_database_pages,
-)
+from tasks.data.snapshots.verify.temporary_member import TemporaryMemberFailed, verify_database_pages
 from tasks.errors import ReleaseError, SnapshotDamaged, SnapshotError
 from tasks.machines.releases.etcd_tools import LocalEtcdBinaries, ensure_local_etcd_binaries
 from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS, minor_version_of

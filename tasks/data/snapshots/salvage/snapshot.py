@@ -13,7 +13,6 @@ from typing import BinaryIO
 
 from tasks.base.config.release import ReleaseSpec
 from tasks.base.local.file_locks import try_lock
-from tasks.data.snapshots.capture.data_dir_copy import list_local_data_dir
 from tasks.data.snapshots.replay.member_log import read_member_log
 from tasks.data.snapshots.salvage.index import Doubt
 from tasks.data.snapshots.salvage.pages import DamagedFile
@@ -22,6 +21,7 @@ from tasks.data.snapshots.salvage.replaying import ReplayOutcome, replay_if_bett
 from tasks.data.snapshots.salvage.verdict import Salvage, SalvageEvidence, judge_result
 from tasks.data.snapshots.salvage.writing import UNCHANGED_STATE, write_snapshot
 from tasks.errors import InputError, SnapshotDamaged, SnapshotError
+from tasks.machines.install.data_dir_listing import list_local_data_dir
 
 
 def salvage_database(

@@ -11,8 +11,9 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple, get_args
 
 from tasks.base.output.units import plural
+from tasks.base.protobuf import parse_message
 from tasks.data.snapshots.database.contents import CHECKSUM_TRAILER_BYTES, SalvageVerdict, encode_salvage_mark
-from tasks.data.snapshots.database.messages import Lease, parse_message
+from tasks.data.snapshots.database.messages import Lease
 from tasks.data.snapshots.replay.member_log import MemberLog
 from tasks.data.snapshots.replay.selection import Replay
 from tasks.data.snapshots.salvage.history import History, RevisionGap

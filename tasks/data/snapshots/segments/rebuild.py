@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 from pathlib import Path
 
+from tasks.base.protobuf import parse_message
 from tasks.data.snapshots.database.bolt_file import BoltEditor, BoltFile, BoltItem, create_empty_bolt_file
 from tasks.data.snapshots.database.contents import (
     COMPACTION_META_KEYS,
@@ -18,7 +19,7 @@ from tasks.data.snapshots.database.contents import (
     iter_mvcc_records,
     read_compacted_revision,
 )
-from tasks.data.snapshots.database.messages import KeyValue, Lease, parse_message
+from tasks.data.snapshots.database.messages import KeyValue, Lease
 from tasks.data.snapshots.segments.files import SegmentContents, parse_record_revision
 from tasks.data.snapshots.segments.recovery_target import RebuiltState, RecoveryTarget
 from tasks.errors import Refused

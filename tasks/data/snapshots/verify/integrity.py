@@ -14,6 +14,7 @@ from pathlib import Path
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.release import ReleaseSpec
+from tasks.base.local.scratch import local_scratch_directory
 from tasks.base.messages import Message, Wording
 from tasks.base.run import task
 from tasks.data.snapshots.catalog import CatalogEntry
@@ -22,13 +23,9 @@ from tasks.data.snapshots.format.manifest import IMPORTED_KINDS, Manifest
 from tasks.data.snapshots.format.marks import VerificationLevel, VerifiedContents, make_verification_mark
 from tasks.data.snapshots.repository import Repository, read_repository
 from tasks.data.snapshots.stores.base import SnapshotStore
-from tasks.data.snapshots.verify.temporary_member import (
-    MEMBER_DISK_OVERHEAD_BYTES,
-    SnapshotInspection,
-    inspect_snapshot_file,
-    local_scratch_directory,
-)
+from tasks.data.snapshots.verify.temporary_member import SnapshotInspection, inspect_snapshot_file
 from tasks.errors import SnapshotDamaged, StoreCorrupt
+from tasks.machines.etcd.startup import MEMBER_DISK_OVERHEAD_BYTES
 from tasks.machines.releases.etcd_tools import ensure_local_etcd_binaries, release_for_snapshot
 
 

@@ -1,11 +1,8 @@
 """Open a snapshot on this machine: in a private directory, with etcd's own tools and a temporary member.
 
-A shell removes the directory if this process is killed. In case both end, the directory has a lock that the kernel
-then releases, and the next run removes it.
-
 The member listens on unix sockets in a private directory, so no other user or machine can read its data. A shell
 is the parent process of etcd: it kills etcd when this process ends for any reason. Root runs none of these programs
-itself; see :mod:`tasks.data.snapshots.verify.unprivileged`.
+itself; see :mod:`tasks.base.local.unprivileged`.
 
 ``etcdutl snapshot status`` checks every page (bbolt's check), ``etcdutl snapshot restore`` compares the checksum, and a
 member started from the snapshot reports its hash and counts its live keys. Not used: status' key count, which differs
@@ -29,97 +26,27 @@ from typing import NamedTuple
 
 from pydantic_core import from_json
 
-from tasks.base.local.file_locks import hold_lock_file, try_lock
-from tasks.base.local.scratch import get_scratch_parent
-from tasks.base.messages import Message, Options
-from tasks.base.output.progress import PROGRESS_INTERVAL_SECONDS, report_if_slow
-from tasks.base.polling import poll_for
-from tasks.data.snapshots.database.contents import (
-    check_local_disk_space,
-    disable_auth_and_nospace,
+from tasks.base.local.scratch import (
+    is_in_scratch_directory,
+    local_scratch_directory,
     translate_write_errors,
 )
+from tasks.base.local.unprivileged import UnprivilegedLaunch, can_drop_root
+from tasks.base.output.progress import PROGRESS_INTERVAL_SECONDS, report_if_slow
+from tasks.base.polling import poll_for
+from tasks.data.snapshots.database.contents import disable_auth_and_nospace
 from tasks.data.snapshots.database.excerpt import compute_patch, write_excerpt
 from tasks.data.snapshots.format.marks import VerifiedContents
-from tasks.data.snapshots.verify.unprivileged import UnprivilegedLaunch, can_drop_root
 from tasks.errors import HostError, SnapshotDamaged, SnapshotError
 from tasks.machines.etcd.members import HashKV, last_error_line
+from tasks.machines.etcd.startup import (
+    temporary_member_timeout,
+)
+from tasks.machines.hosts.data_dir_files import MEMBER_DB_PATH
 from tasks.machines.hosts.service_logs import find_failure_in_log
 from tasks.machines.releases.etcd_tools import LocalEtcdBinaries
 lazy from tasks.machines.etcd.client import EtcdClient, connect_etcd_socket
 
-_SCRATCH_DIR_PREFIX = "etcd-flows-scratch-"
-#: Removes a directory when its input ends. Programs that are being killed may still create files there.
-_REMOVE_AT_END_OF_INPUT = 'read -r _; for _ in 1 2 3; do rm -rf -- "$1" && break; sleep 1; done'
-
-
-@contextlib.contextmanager
-def local_scratch_directory(parent: Path | None = None, *, needed: int = 0) -> Iterator[Path]:
-    """Create a private directory (0700), which is removed when the block ends.
-
-    Args:
-        parent: The parent directory; None for :func:`get_scratch_parent`.
-        needed: Bytes that must be free there.
-
-    Raises:
-        SnapshotError: The directory can't be created, or there is not enough disk space.
-    """
-    parent_dir = parent or get_scratch_parent()
-    try:
-        parent_dir.mkdir(parents=True, exist_ok=True)
-        remove_abandoned_scratch_dirs(parent_dir)
-        scratch_dir = Path(tempfile.mkdtemp(prefix=_SCRATCH_DIR_PREFIX, dir=parent_dir))
-    except OSError as error:
-        raise SnapshotError(
-            f"no directory can be created in {parent_dir}: {error.strerror or error}",
-            remedy=Message("set TMPDIR to another directory, or ", Options("--scratch"), " if the command has it"),
-        ) from error
-    try:
-        with hold_lock_file(scratch_dir / ".lock"):
-            check_local_disk_space(parent_dir, needed)
-            with _remove_if_killed(scratch_dir):
-                yield scratch_dir
-    finally:
-        shutil.rmtree(scratch_dir, ignore_errors=True)
-
-
-@contextlib.contextmanager
-def _remove_if_killed(directory: Path) -> Iterator[None]:
-    """Have a shell remove a directory if this process, or its process group, is killed during the block."""
-    with subprocess.Popen(  # noqa: S603 - the script is a constant
-        ["/bin/sh", "-c", _REMOVE_AT_END_OF_INPUT, "etcd-flows-cleanup", str(directory.absolute())],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.DEVNULL,
-        start_new_session=True,
-    ) as shell:
-        try:
-            yield
-        finally:
-            shell.kill()
-
-
-def remove_abandoned_scratch_dirs(parent_dir: Path) -> list[Path]:
-    """Remove this user's directories whose process has ended; returns them."""
-    removed_dirs = []
-    for scratch_dir in parent_dir.glob(f"{_SCRATCH_DIR_PREFIX}*"):
-        with contextlib.suppress(OSError, RecursionError):  # an exploited etcd may have left a very deep tree
-            if scratch_dir.lstat().st_uid != os.geteuid():
-                continue
-            with (scratch_dir / ".lock").open("r+b") as lock:
-                if try_lock(lock):
-                    shutil.rmtree(scratch_dir, ignore_errors=True)
-                    removed_dirs.append(scratch_dir)
-    return removed_dirs
-
-
-MEMBER_DISK_OVERHEAD_BYTES = 200 << 20  # bytes that a member writes in addition to the database: log segments of 64 MB
-
-#: The database below a data directory.
-MEMBER_DB_PATH = "member/snap/db"
-
-MEMBER_START_BASE_SECONDS = 120  # seconds for a member without data to respond
-MIN_READ_BYTES_PER_SECOND = 1 << 20  # minimum speed at which a machine reads, in bytes per second
 _MEMBER_NAME = "scratch"
 _PEER_URL = "unix://localhost:1"  # advertised only; it has no peers
 # Files in the working directory: etcd 3.5.1 accepts no path in a unix:// URL, only HOST:PORT, which is the file's name.
@@ -147,11 +74,6 @@ _ETCD_FLAGS = (
     "--election-timeout=100",
     "--log-level=warn",
 )
-
-
-def temporary_member_timeout(db_bytes: int) -> float:
-    """Seconds for a member to start, or to hash its data: it reads all data, from the disk if memory is short."""
-    return MEMBER_START_BASE_SECONDS + db_bytes / MIN_READ_BYTES_PER_SECOND
 
 
 def temporary_member_flags(db_bytes: int) -> tuple[str, ...]:
@@ -281,8 +203,7 @@ def _run_etcdutl(
 @contextlib.contextmanager
 def _shareable_file(file: Path) -> Iterator[Path]:
     """The file, or a copy in a scratch directory if it is the user's own, whose mode must not be changed."""
-    is_ours = any(parent.name.startswith(_SCRATCH_DIR_PREFIX) for parent in file.resolve().parents)
-    if is_ours or not can_drop_root() or file.stat().st_mode & stat.S_IROTH:
+    if is_in_scratch_directory(file) or not can_drop_root() or file.stat().st_mode & stat.S_IROTH:
         yield file
         return
     with local_scratch_directory(needed=file.stat().st_size) as scratch_dir:

@@ -1,4 +1,4 @@
-"""Reads protobuf where :mod:`.messages` can't: at offsets in a mapped file, and the objects of any Kubernetes."""
+"""Reads protobuf where :mod:`.protobuf` can't: at offsets in a mapped file, and the objects of any Kubernetes."""
 
 import mmap
 from collections.abc import Iterator
