@@ -1,6 +1,6 @@
 """Damage a real database, salvage it, and compare the result and its report with the truth.
 
-``python -m tests.support.snapshots.salvage_trials`` prints the table in docs/sizes.md.
+``python -m tests.support.snapshots.salvage_trials`` prints the table of which docs/sizes.md has some rows.
 """
 
 import random
