@@ -4,6 +4,8 @@ import os
 import stat
 from pathlib import Path
 
+from tasks.base.local import service_account
+
 #: The account's home: Prefect's database, the state directories, its SSH key. Root reads and writes there only as it.
 SERVICE_HOME = Path("/var/lib/etcd-flows-operator")
 #: A directory for each installed version. Not /opt/etcd-flows, which has the programs for monitoring.
@@ -12,9 +14,9 @@ CURRENT_PROGRAM = PROGRAMS_DIR / "current"
 INSTALLED_COMMAND = CURRENT_PROGRAM / "bin/etcd-flows"
 COMMAND_LINK = Path("/usr/local/bin/etcd-flows")
 
-CONFIG_DIR = Path("/etc/etcd-flows")
+SECRETS_FILE = service_account.SECRETS_FILE
+CONFIG_DIR = SECRETS_FILE.parent
 CLUSTERS_DIR = CONFIG_DIR / "clusters"
-SECRETS_FILE = CONFIG_DIR / "secrets.env"
 #: If the operator has written it, this machine is a worker of the Prefect server that it names.
 WORKER_FILE = CONFIG_DIR / "worker.env"
 #: For each cluster file that came from a user, a record of that; see :mod:`deployments.service.origin`.

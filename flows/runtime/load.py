@@ -2,6 +2,7 @@
 
 from flows.declarations.options import FlowOptions
 from flows.runtime.prefect.blocks import read_secret_block, sync_shared_keys
+from flows.runtime.service_variables import load_service_variables
 from tasks.base.config.cluster import Cluster, ClusterCapability
 from tasks.base.config.commands import check_cluster_supports
 from tasks.base.config.current_cluster import use_cluster
@@ -62,6 +63,7 @@ def load_cluster_parameter(cluster_argument: str) -> LoadedCluster:
             f"{cluster_argument!r} is a path, but runs of deployments accept only the name of a cluster",
             remedy="give the name of a file in the workers' clusters directory, without .yaml",
         )
+    load_service_variables()
     loaded = load_cluster(cluster_argument)
     current_run().cluster = loaded.cluster
     return loaded

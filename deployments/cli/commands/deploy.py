@@ -26,6 +26,7 @@ from tasks.base.output.report import Report, ReportPart
 from tasks.errors import InputError, raise_if_errors
 lazy from deployments.server.automations import build_automation_specs
 lazy from deployments.server.notifications import register_automations
+lazy from deployments.server.recorders import start_missing_recorders
 lazy from deployments.server.register import plan_registration, register_deployments
 
 
@@ -143,6 +144,7 @@ def run_deploy(
         )
         if not plan_only:
             register_deployments(client, plan)
+            start_missing_recorders(client, plan.pool)
     report = DeployReport(
         applied=not plan_only,
         pool=plan.pool,

@@ -48,7 +48,9 @@ from deployments.server.process import (
 from flows.declarations.clusters import CheckCluster
 from flows.declarations.deployments import deployment_name
 from flows.runtime.prefect.links import format_artifact_page, format_ui_link
+from flows.runtime.service_variables import load_service_variables
 from tasks.base.config.cluster import Cluster
+from tasks.base.local.service_account import SECRETS_FILE, is_service_account
 from tasks.base.output.blocks import CommandLine
 from tasks.base.output.units import plural
 from tasks.base.polling import poll_for
@@ -57,6 +59,7 @@ from tasks.data.snapshots.capture.withheld_uploads import list_encryption_choice
 from tasks.errors import EtcdFlowsError, InputError
 lazy from deployments.server.automations import build_automation_specs
 lazy from deployments.server.notifications import register_automations
+lazy from deployments.server.recorders import start_missing_recorders
 lazy from deployments.server.register import plan_registration, register_deployments
 lazy from flows.runtime.prefect.overview import add_missing_lines, update_overview_page
 
@@ -211,7 +214,7 @@ def _serve(options: ServeOptions, children: _ChildProcesses, stop: threading.Eve
     if stop.is_set():
         return 0
     file_stats = _stat_cluster_files()
-    _register(clusters, url, options, starts_first_checks=True)
+    _register(clusters, url, options, starts_first_checks=True, replaces_recorders=True)
     os.environ.setdefault("PREFECT_WORKER_QUERY_SECONDS", str(WORKER_POLL_SECONDS))
     os.environ.setdefault("PREFECT_CLIENT_MAX_RETRIES", WORKER_API_RETRIES)
     words = ["worker", "start", "--pool", options.pool, "--type", "process"]
@@ -225,7 +228,9 @@ def _serve(options: ServeOptions, children: _ChildProcesses, stop: threading.Eve
         if (current_stats := _stat_cluster_files()) != file_stats:
             print_message("cluster files have changed:")
             try:
-                _register(_load_clusters(), url, options)
+                load_service_variables()
+                has_new_secrets = current_stats.get(str(SECRETS_FILE)) != file_stats.get(str(SECRETS_FILE))
+                _register(_load_clusters(), url, options, replaces_recorders=has_new_secrets)
                 file_stats = current_stats
             except PrefectApiError as error:  # the server may be restarting
                 print_warning(error)
@@ -255,9 +260,9 @@ def _load_clusters() -> dict[str, Cluster]:
 
 
 def _stat_cluster_files() -> dict[str, tuple[int, int]]:
-    """Size and time of each cluster file."""
-    file_stats = {}
-    for file in list_cluster_files(cluster_file_directories(os.environ)):
+    """Size and time of each cluster file, and of the service's secrets."""
+    file_stats, files = {}, list_cluster_files(cluster_file_directories(os.environ))
+    for file in [*files, SECRETS_FILE] if is_service_account() else files:
         with contextlib.suppress(OSError):
             status = file.stat()
             file_stats[str(file)] = (status.st_size, status.st_mtime_ns)
@@ -303,13 +308,19 @@ def _notify_systemd(message: str) -> None:
 
 
 def _register(
-    clusters: dict[str, Cluster], url: str, options: ServeOptions, *, starts_first_checks: bool = False
+    clusters: dict[str, Cluster],
+    url: str,
+    options: ServeOptions,
+    *,
+    starts_first_checks: bool = False,
+    replaces_recorders: bool = False,
 ) -> None:
     """Register deployments and automations, and give each cluster its row on the overview page.
 
     Args:
         starts_first_checks: Whether clusters that were never checked are checked now. Not for a file that is added
             later: its cluster is usually built next, and the check would notify those on call.
+        replaces_recorders: Whether new runs of continuous-backup take over from those that seem to be running.
     """
     with translate_api_errors(url, REGISTRATION_INCOMPLETE), get_client(sync_client=True) as client:
         plan = plan_registration(client, clusters, options.pool)
@@ -323,6 +334,7 @@ def _register(
             print_warning(error)
             register_automations(client, specs, "", clusters=clusters, pool=plan.pool)
         register_deployments(client, plan, options.limit)
+        start_missing_recorders(client, plan.pool, replaces_running=replaces_recorders)
         unchecked_names = add_missing_lines(client, [cluster.name for cluster in clusters.values()])
         page = format_artifact_page(update_overview_page(client))
         print_message(f"all clusters on one page: {format_ui_link(url.removesuffix('/api'), page)}")

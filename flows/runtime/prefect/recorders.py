@@ -26,7 +26,7 @@ from tasks.machines.parallel import start_in_daemon_thread
 RECORDER_SILENCE = timedelta(minutes=4)
 #: Name of the completed state of a recorder from which a newer run has taken over.
 SUPERSEDED_STATE = "Superseded"
-#: Tag of the run that `serve` or `deploy` starts with a new schedule. Like a successor, it has no living predecessor.
+#: Tag of a run that `serve` or `deploy` starts, for a new schedule or for a cluster that lacks a recorder.
 FIRST_RECORDER_TAG = "first-recorder"
 #: Tag of the checks that the watcher starts, and of the repairs that checks start.
 SERVICE_TAG = "started-by-service"
@@ -50,6 +50,8 @@ def successor_skip_reason(client: SyncPrefectClient, run: FlowRun) -> str:
     schedules = [schedule for schedule in deployment.schedules if schedule.parameters.get("cluster") == cluster]
     if deployment.paused or not any(schedule.active for schedule in schedules):
         return f"skipped: no schedule of continuous-backup is on for {cluster}"
+    if FIRST_RECORDER_TAG in run.tags:
+        return ""
     # While all runs fail, the schedule would otherwise add another series of successors each hour.
     for other in _list_unattended_runs(client, run, run.start_time - RECORDER_SILENCE / 2):
         is_completed = other.state is not None and other.state.is_completed()

@@ -2,8 +2,11 @@
 
 import os
 import pwd
+from pathlib import Path
 
 ACCOUNT_NAME = "etcd-flows"
+#: The variables of its unit. Only root can write it, and only root and the account can read it.
+SECRETS_FILE = Path("/etc/etcd-flows/secrets.env")
 
 
 def is_service_account() -> bool:
