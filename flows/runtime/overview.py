@@ -15,7 +15,6 @@ from tasks.base.output.next_steps import render_steps
 from tasks.base.output.promises import Promise, summarize_promises
 from tasks.base.run import current_run, task
 from tasks.data.snapshots.catalog import Catalog
-from tasks.data.snapshots.display.choices import build_snapshot_list
 from tasks.data.snapshots.repository import open_repository
 from tasks.errors import EtcdFlowsError, InputError, LockHeld, Refused, to_single_line
 from tasks.health.advice.evidence import NewestBackup
@@ -24,6 +23,7 @@ from tasks.health.advice.newest_backup import summarize_backups
 from tasks.health.incidents import list_passed_store_checks
 from tasks.health.summary import find_backup_figures
 from tasks.health.verdict import Verdict
+from tasks.operations.backup.snapshot_choices import build_snapshot_list
 
 
 def update_overview(cluster: Cluster, error: Exception | None) -> None:

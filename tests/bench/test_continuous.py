@@ -16,12 +16,12 @@ from pathlib import Path
 from statistics import median, quantiles
 from typing import Any
 
+from tasks.data.snapshots.capture.change_watcher import ChangeWatcher
 from tasks.data.snapshots.catalog import CatalogEntry, extend_entry_to_last_change
 from tasks.data.snapshots.download.fetch import download_snapshot
 from tasks.data.snapshots.format.codec import SnapshotCodec, compress_and_encrypt
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.machines.etcd.client import EtcdClient
-from tasks.operations.backup.change_watcher import ChangeWatcher
 from tests.lab.system import wait_until
 from tests.support.bench.measure import MEASURING, MIB, _cpu_of
 from tests.support.etcd.members import Member, make_members
@@ -40,7 +40,7 @@ import sys, time
 from pathlib import Path
 import flows.continuous_backup  # for its memory
 from tasks.machines.etcd.client import connect_etcd
-from tasks.operations.backup.change_watcher import ChangeWatcher
+from tasks.data.snapshots.capture.change_watcher import ChangeWatcher
 from tasks.data.snapshots.capture.segment_backlog import SegmentWriter
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tests.support.snapshots.store_builder import KEY

@@ -16,12 +16,12 @@ from tasks.data.copies.latest import find_latest_stored_state, find_snapshot
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry
 from tasks.data.snapshots.catalog.status import BackupStatus
 from tasks.data.snapshots.database.contents import DatabaseContents, DatabaseLease
-from tasks.data.snapshots.display.snapshots import summarize_catalog
 from tasks.data.snapshots.repository import newest_stored_time
 from tasks.data.snapshots.segments.chains import SegmentIndex
 from tasks.data.snapshots.segments.files import ChangeSegment
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.operations.backup.resume_point import find_outdated_base_snapshot, find_resume_point
+from tasks.operations.backup.snapshot_tables import summarize_catalog
 from tasks.operations.restore.contents import REVOKED_TTL_BY_LEASE_OPTION, snapshot_contents_notes
 from tests.support.restore.sources import make_cluster, make_restored_data
 from tests.support.snapshots.store_builder import NOW, add_stored_snapshot, make_manifest, read_store_catalog

@@ -20,10 +20,10 @@ from deployments.cli.options import show_secrets_option
 from deployments.cli.output import print_message, print_report
 from flows.declarations.backups import RestoreKeys
 from tasks.base.config.cluster import Cluster
+from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.config.times import parse_past_time
 from tasks.base.messages import Command, Message, Wording
 from tasks.data.kubernetes.keys import parse_kubernetes_key
-from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
 from tasks.errors import InputError
 from tasks.machines.etcd.connect import connect_to_members
 from tasks.machines.etcd.failover import MemberClients

@@ -23,13 +23,13 @@ from tasks.base.output.report import RenderOnly, Report
 from tasks.base.overrides import Override
 from tasks.data.cluster.fencing import describe_fencing
 from tasks.data.snapshots.bundle.current_file import judge_by_catalogs
-from tasks.data.snapshots.bundle.recovered_cluster_file import BackupLocation, recover_cluster_file
 from tasks.data.snapshots.bundle.recovery_bundle import RecoveryBundle, extract_recovery_bundle
+from tasks.data.snapshots.bundle.search import find_recovery_bundle
 from tasks.data.snapshots.format.signing import load_trusted_public_keys
 from tasks.data.snapshots.repository import open_repository
 from tasks.errors import InputError
 from tasks.machines.hosts.control_plane_files import ControlPlaneFiles
-from tasks.operations.backup.bundle_search import find_recovery_bundle
+from tasks.operations.backup.recovered_cluster_file import BackupLocation, recover_cluster_file
 
 _MISSING_CA_KEY = (
     "the CA's key is NOT in the bundle: copy it next to ca.crt. If it is lost, delete ca.crt: a new CA is made, and "

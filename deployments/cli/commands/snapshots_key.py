@@ -16,17 +16,17 @@ from tasks.base.output.plain import format_plain
 from tasks.base.output.report import RenderOnly, Report
 from tasks.data.snapshots.format.signing import ensure_signing_key, format_public_key, load_or_create_signing_key
 from tasks.data.snapshots.repository import open_repository
-from tasks.data.snapshots.stores.cluster_stores import run_on_stores
-from tasks.data.snapshots.stores.phase import apply_store_plan
-from tasks.errors import EtcdFlowsError, InputError
-from tasks.machines.plans.render import render_plan
-from tasks.operations.backup.sign_again import (
+from tasks.data.snapshots.repository.sign_again import (
     build_unfinished_error,
     check_can_sign_again,
     find_incomplete_stores,
     find_signed_objects,
     plan_sign_again,
 )
+from tasks.data.snapshots.stores.cluster_stores import run_on_stores
+from tasks.data.snapshots.stores.phase import apply_store_plan
+from tasks.errors import EtcdFlowsError, InputError
+from tasks.machines.plans.render import render_plan
 
 
 class SigningKeyReport(Report):

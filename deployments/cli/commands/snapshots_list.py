@@ -21,17 +21,17 @@ from tasks.data.snapshots.catalog import (
     IgnoredManifest,
     lost_snapshots_remedy,
 )
-from tasks.data.snapshots.display.snapshots import (
+from tasks.data.snapshots.format.manifest import SnapshotKind
+from tasks.data.snapshots.format.marks import VerificationLevel
+from tasks.data.snapshots.repository import Repository, open_repository
+from tasks.data.snapshots.repository.run_signers import trust_signers_for_run
+from tasks.operations.backup.snapshot_tables import (
     SnapshotCopies,
     build_snapshots_table,
     count_snapshot_keys,
     group_snapshot_copies,
     summarize_catalog,
 )
-from tasks.data.snapshots.format.manifest import SnapshotKind
-from tasks.data.snapshots.format.marks import VerificationLevel
-from tasks.data.snapshots.repository import Repository, open_repository
-from tasks.data.snapshots.repository.run_signers import trust_signers_for_run
 
 #: Number of ignored manifests to print.
 MAX_IGNORED_SHOWN = 10

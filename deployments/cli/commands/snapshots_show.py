@@ -18,15 +18,15 @@ from tasks.base.output.report import RenderOnly, Report, ReportPart
 from tasks.base.output.units import format_duration, format_size, plural, replace_unprintable
 from tasks.data.copies import find_snapshot
 from tasks.data.snapshots.catalog import CatalogEntry, StoredMark
-from tasks.data.snapshots.display.snapshots import (
+from tasks.data.snapshots.format.manifest import IMPORTED_KINDS, Manifest, manifest_to_json
+from tasks.data.snapshots.format.marks import Verification, VerifiedContents, mark_to_json
+from tasks.data.snapshots.repository import open_repository
+from tasks.operations.backup.snapshot_tables import (
     describe_verification,
     format_revision_range,
     format_time_ago,
     group_snapshot_copies,
 )
-from tasks.data.snapshots.format.manifest import IMPORTED_KINDS, Manifest, manifest_to_json
-from tasks.data.snapshots.format.marks import Verification, VerifiedContents, mark_to_json
-from tasks.data.snapshots.repository import open_repository
 
 #: How a snapshot was read, by the manifest's ``via``.
 _CAPTURE_METHODS = {

@@ -12,12 +12,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
+from tasks.base.config.recovery_target import parse_recovery_target
 from tasks.base.local.scratch import local_scratch_directory
 from tasks.base.messages import Command, Message, Wording
 from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.database import DatabaseLease
 from tasks.data.snapshots.repository import Repository
-from tasks.data.snapshots.segments.recovery_target import parse_recovery_target
 from tasks.data.snapshots.verify.temporary_member import (
     restore_temporary_data_dir,
     run_temporary_member,

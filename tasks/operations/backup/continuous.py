@@ -1,6 +1,6 @@
 """One run of a continuous backup: follow a member, store its changes, and recover from errors and gaps.
 
-Watching and resuming are in :mod:`.change_watcher` and :mod:`.resume_point`, packing in :mod:`.segment_packing`,
+Resuming is in :mod:`.resume_point`,
 the snapshots to continue from in :mod:`.base_snapshot`, and those for users and roles in :mod:`.auth_snapshots`.
 """
 
@@ -30,6 +30,7 @@ from tasks.data.cluster.locking import capture_lock
 from tasks.data.copies import CopySurvey
 from tasks.data.copies.inventory import ClusterRevision
 from tasks.data.copies.marks import list_revision_marks
+from tasks.data.snapshots.capture.change_watcher import ChangeWatcher, HistoryReplaced, RestoredExternally
 from tasks.data.snapshots.capture.segment_backlog import (
     BACKLOG_UPLOAD_SECONDS,
     STORE_PATIENCE_SECONDS,
@@ -41,14 +42,10 @@ from tasks.data.snapshots.capture.segment_backlog import (
 from tasks.data.snapshots.capture.withheld_uploads import check_any_store_gets_data
 from tasks.data.snapshots.format.age_keys import load_encryption_keys
 from tasks.data.snapshots.format.manifest import Manifest, new_snapshot_id
-from tasks.data.snapshots.format.signing import (
-    SigningKey,
-    check_signing_secret,
-    ensure_signing_key,
-    format_public_key,
-)
+from tasks.data.snapshots.format.signing import SigningKey, check_signing_secret, ensure_signing_key, format_public_key
 from tasks.data.snapshots.repository import open_repository, read_repository
 from tasks.data.snapshots.segments.files import SegmentContents, fingerprint_record, short_signer_id
+from tasks.data.snapshots.segments.packing import PackingResult, pack_and_verify_segments
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores, run_on_stores
 from tasks.errors import EtcdFlowsError, HostError, InputError, UploadWithheld
@@ -60,11 +57,9 @@ from tasks.machines.etcd.watch import RevisionCompacted
 from tasks.machines.parallel import start_in_daemon_thread
 from tasks.operations.backup.auth_snapshots import AuthSnapshots, find_stored_auth
 from tasks.operations.backup.base_snapshot import lock_against_backups, take_base_snapshot
-from tasks.operations.backup.change_watcher import ChangeWatcher, HistoryReplaced, RestoredExternally
 from tasks.operations.backup.pruning import apply_retention
 from tasks.operations.backup.recording_status import RecordingStatus
 from tasks.operations.backup.resume_point import ResumePoint, find_outdated_base_snapshot, find_resume_point
-from tasks.operations.backup.segment_packing import PackingResult, pack_and_verify_segments
 from tasks.operations.monitoring.publishing import publish_metrics
 
 #: Seconds between two segments if the cluster file sets no interval.

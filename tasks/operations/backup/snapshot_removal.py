@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import MAXYEAR, datetime, timedelta
 
+from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.config.snapshots import ContinuousBackupSettings, RetentionSettings
 from tasks.base.messages import Command, Message, Wording, join_messages
 from tasks.base.output.progress import emit
@@ -30,7 +31,6 @@ from tasks.data.snapshots.catalog import (
 )
 from tasks.data.snapshots.format.manifest import check_name_unambiguous, manifest_key, shorten_snapshot_id
 from tasks.data.snapshots.segments.files import ChangeSegment
-from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
 from tasks.data.snapshots.stores.base import PARALLEL_STORE_READS, ObjectInfo, SnapshotStore
 from tasks.data.snapshots.stores.cluster_stores import build_store_copy_command
 from tasks.data.snapshots.stores.phase import StorePhase

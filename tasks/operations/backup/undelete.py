@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 from datetime import datetime
 
+from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.config.snapshots import RetentionSettings
 from tasks.base.messages import Command, Message
 from tasks.base.output.units import format_size, plural
@@ -23,7 +24,6 @@ from tasks.data.snapshots.catalog import (
 )
 from tasks.data.snapshots.format.manifest import manifest_key, shorten_snapshot_id
 from tasks.data.snapshots.segments.files import ChangeSegment
-from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.phase import StorePhase
 from tasks.errors import InputError, StoreError

@@ -5,6 +5,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from tasks.base.config.cluster import Cluster
+from tasks.base.config.recovery_target import parse_recovery_target
 from tasks.base.copy_id import CopyId
 from tasks.base.messages import Command, Message, Options
 from tasks.base.next_steps import NextStep, run_step
@@ -18,7 +19,6 @@ from tasks.data.cluster.state import ClusterState, dead_host_args
 from tasks.data.snapshots.catalog import check_snapshot_listed
 from tasks.data.snapshots.format.manifest import is_name_of_snapshot
 from tasks.data.snapshots.repository import read_repository
-from tasks.data.snapshots.segments.recovery_target import parse_recovery_target
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores, run_on_stores
 from tasks.data.snapshots.stores.manifests import list_manifest_ids
 from tasks.errors import EtcdFlowsError, InputError, Refused, StoreError, raise_if_errors

@@ -8,6 +8,7 @@ from functools import cached_property
 from pathlib import Path
 
 from tasks.base.config.cluster import Cluster, Host
+from tasks.base.config.recovery_target import RECOVERY_TARGET_PREFIXES
 from tasks.base.copy_id import CopyId
 from tasks.base.messages import Command, Message, Options, Wording
 from tasks.base.run import current_run
@@ -16,7 +17,6 @@ from tasks.data.cluster.state import ClusterState
 from tasks.data.copies import Loss
 from tasks.data.snapshots.database import Database
 from tasks.data.snapshots.format.manifest import is_snapshot_id
-from tasks.data.snapshots.segments.recovery_target import RECOVERY_TARGET_PREFIXES
 from tasks.errors import Refused
 from tasks.machines.hosts.kinds import get_host_kind
 from tasks.machines.install.data_dirs import build_state_file

@@ -11,12 +11,12 @@ from itertools import groupby
 from operator import attrgetter
 
 from tasks.base.config.cluster import Cluster
+from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.messages import Message, Wording
 from tasks.data.cluster.keyspace import Keyspace, current_keyspace
 from tasks.data.kubernetes.cleanup import find_replacing_controller
 from tasks.data.kubernetes.keys import parse_kubernetes_key, parse_kubernetes_metadata
 from tasks.data.kubernetes.writers import is_clock_key, is_internal_key, parse_renewal_time
-from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
 from tasks.errors import EtcdFlowsError
 from tasks.machines.etcd.failover import MemberClients
 from tasks.machines.etcd.rpc import KeyValue

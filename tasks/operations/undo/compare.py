@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.messages import Command, Message, Options, Wording
 from tasks.base.output.keys import format_key, format_key_argument
 from tasks.base.output.units import plural
@@ -16,7 +17,6 @@ from tasks.data.kubernetes.keys import (
     parse_kubernetes_metadata,
     resource_key_prefixes,
 )
-from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
 from tasks.errors import InputError, Refused, raise_if_errors
 from tasks.machines.etcd.rpc import KeyValue
 from tasks.operations.undo.allocations import (

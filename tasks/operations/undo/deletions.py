@@ -10,10 +10,10 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from tasks.base.config.cluster import Cluster
+from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.data.cluster.keyspace import Keyspace, current_keyspace
 from tasks.data.kubernetes.cleanup import find_endpoints_service
 from tasks.data.kubernetes.keys import KubernetesMetadata, parse_kubernetes_key, parse_kubernetes_metadata
-from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
 from tasks.errors import TransientHostError
 from tasks.machines.etcd.failover import MemberClients
 from tasks.operations.undo.dependencies import DependencyGraph, Prerequisite, ResourceCatalog

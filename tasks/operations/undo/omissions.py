@@ -6,10 +6,10 @@ from dataclasses import dataclass
 from functools import partial
 
 from tasks.base.config.cluster import Cluster
+from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.output.progress import emit
 from tasks.base.run import task
 from tasks.data.cluster.keyspace import current_keyspace
-from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
 from tasks.operations.undo.bursts import find_namespace
 from tasks.operations.undo.change_log import ChangeLog, read_change_log
 from tasks.operations.undo.changes import NEARBY_REVISIONS

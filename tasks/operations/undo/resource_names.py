@@ -6,13 +6,13 @@ from contextlib import ExitStack
 from functools import partial
 
 from tasks.base.config.cluster import Cluster
+from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.messages import Message, Options
 from tasks.base.output.progress import emit
 from tasks.data.cluster.keyspace import Keyspace, current_keyspace, prefix_key_range
 from tasks.data.kubernetes.definitions import parse_resource_definition
 from tasks.data.kubernetes.keys import resource_key_prefixes
 from tasks.data.kubernetes.resources import match_built_in_resource, match_custom_resources
-from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
 from tasks.errors import InputError
 from tasks.machines.etcd.failover import MemberClients
 from tasks.operations.undo.history import read_key_history

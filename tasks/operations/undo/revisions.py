@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 from tasks.base.config.cluster import Cluster
+from tasks.base.config.recovery_target import RECOVERY_TARGET_PREFIXES
 from tasks.base.messages import Message, Wording
 from tasks.base.run import task
 from tasks.data.cluster.facts import read_current_timeline
@@ -12,7 +13,6 @@ from tasks.data.copies import find_snapshot
 from tasks.data.snapshots.capture.tasks import take_snapshot
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry
 from tasks.data.snapshots.repository import open_repository
-from tasks.data.snapshots.segments.recovery_target import RECOVERY_TARGET_PREFIXES
 from tasks.errors import EtcdFlowsError, InputError, Refused
 from tasks.operations.undo.compare import KeyComparison
 from tasks.operations.undo.plan import KeyPlanHeader, SavedKeyPlan

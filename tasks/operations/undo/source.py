@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tasks.base.config.cluster import Cluster
+from tasks.base.config.recovery_target import RECOVERY_TARGET_PREFIXES
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.progress import emit, report_phase
 from tasks.base.output.units import format_size
@@ -18,7 +19,6 @@ from tasks.data.copies import select_stored_state
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry, extend_entry_to_last_change
 from tasks.data.snapshots.repository import Repository, open_repository
 from tasks.data.snapshots.repository.pending_changes import open_repository_with_pending_changes
-from tasks.data.snapshots.segments.recovery_target import RECOVERY_TARGET_PREFIXES
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.machines.etcd.connect import connect_to_members
 from tasks.machines.etcd.failover import MemberClients

@@ -8,6 +8,7 @@ from functools import partial
 from typing import NamedTuple
 
 from tasks.base.config.cluster import Cluster
+from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.copy_id import CopyId
 from tasks.base.messages import Command, Message, Options, Wording
 from tasks.base.output.keys import format_key
@@ -16,7 +17,6 @@ from tasks.base.run import task
 from tasks.data.cluster.keyspace import Keyspace, current_keyspace, single_key_range
 from tasks.data.kubernetes.keys import KubernetesMetadata, namespace_key, parse_kubernetes_metadata
 from tasks.data.snapshots.repository import open_repository
-from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
 from tasks.errors import InputError, Refused, TransientHostError
 from tasks.machines.etcd.connect import connect_to_members
 from tasks.machines.etcd.failover import MemberClients

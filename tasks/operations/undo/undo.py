@@ -5,12 +5,12 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
 from tasks.base.config.cluster import Cluster
+from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.config.times import looks_like_time, parse_past_time
 from tasks.base.messages import Command, Message, Options, Wording
 from tasks.data.cluster.keyspace import OldAndNewKey
 from tasks.data.kubernetes.keys import DEFAULT_KUBERNETES_PREFIX, parse_kubernetes_key, parse_kubernetes_metadata
 from tasks.data.kubernetes.writers import describe_write, is_internal_key
-from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
 from tasks.errors import InputError
 from tasks.machines.etcd.connect import connect_to_members
 from tasks.operations.undo.changes import NEARBY_REVISIONS

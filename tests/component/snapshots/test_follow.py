@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 
+from tasks.data.snapshots.capture.change_watcher import ChangeWatcher
 from tasks.data.snapshots.segments.files import SegmentContents, describe_revision_gap
 from tasks.errors import AccessDenied, EtcdFlowsError
 from tasks.machines.etcd import watch
 from tasks.machines.etcd.members import REFUSING_AUTH, UNUSED_AUTH
 from tasks.machines.etcd.rpc import import_etcd3
 from tasks.machines.etcd.watch import ChangeStream, RevisionCompacted
-from tasks.operations.backup.change_watcher import ChangeWatcher
 from tests.support.etcd.members import Member, raw_client
 
 pytestmark = pytest.mark.component

@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
+from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.local.scratch import local_scratch_directory
+from tasks.data.snapshots.capture.change_watcher import ChangeWatcher
 from tasks.data.snapshots.database.contents import append_checksum
 from tasks.data.snapshots.segments.rebuild import replay_changes_to_target, truncate_to_revision, write_compacted_copy
-from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
 from tasks.data.snapshots.verify.temporary_member import serve_snapshot_temporarily
 from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS
-from tasks.operations.backup.change_watcher import ChangeWatcher
 from tests.support.etcd.members import Member, raw_client, write_random_changes
 from tests.support.snapshots.etcd_tools import etcd_tools, save_snapshot
 

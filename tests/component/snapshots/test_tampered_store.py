@@ -17,17 +17,17 @@ from tasks.base.config.current_cluster import use_cluster
 from tasks.base.config.snapshots import RetentionSettings
 from tasks.base.local.state_dir import cluster_state_dir
 from tasks.data.cluster.authority import recover_ca
+from tasks.data.snapshots.bundle.search import find_recovery_bundle
 from tasks.data.snapshots.format.age_keys import load_decryption_keys, load_encryption_keys
 from tasks.data.snapshots.format.marks import FailedDrill, write_mark
 from tasks.data.snapshots.format.signing import load_or_create_signing_key
 from tasks.data.snapshots.repository import Repository, open_repository
+from tasks.data.snapshots.segments.packing import pack_and_verify_segments
 from tasks.errors import EtcdFlowsError
 from tasks.health.observe import Observation
 from tasks.machines.pki.authority import load_ca
-from tasks.operations.backup.bundle_search import find_recovery_bundle
 from tasks.operations.backup.object_removal import RemoveStoreObjects
 from tasks.operations.backup.resume_point import ResumePoint, find_resume_point
-from tasks.operations.backup.segment_packing import pack_and_verify_segments
 from tasks.operations.backup.snapshot_removal import plan_prune, review_retention
 from tasks.operations.restore.fetch_source import fetch_source
 from tasks.operations.restore.model import SnapshotChoice

@@ -13,11 +13,11 @@ import yaml
 from click.testing import Result
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
+from tasks.data.snapshots.capture.change_watcher import ChangeWatcher
 from tasks.data.snapshots.capture.segment_backlog import SegmentWriter
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION
-from tasks.operations.backup.change_watcher import ChangeWatcher
 from tests.support.cli.outputs import assert_matches_schema, invoke
 from tests.support.etcd.members import Member, prepare_members
 from tests.support.keys.key_spaces import json_object, protobuf_object

@@ -8,11 +8,11 @@ from unittest.mock import Mock
 import pytest
 
 from deployments.cli.commands.history_values import print_changes
+from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.messages import Wording
 from tasks.data.snapshots.catalog import extend_entry_to_last_change
 from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.segments.files import encode_segment
-from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import InputError, StoreError
 from tasks.machines.etcd.failover import MemberClients

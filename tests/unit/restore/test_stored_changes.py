@@ -20,9 +20,9 @@ from tasks.data.snapshots.format.manifest import new_snapshot_id
 from tasks.data.snapshots.format.signing import format_public_key
 from tasks.data.snapshots.repository.pending_changes import upload_pending_changes
 from tasks.data.snapshots.segments.files import SEGMENT_KEY_PREFIX, encode_segment
+from tasks.data.snapshots.segments.packing import pack_and_verify_segments
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import ChangesUnreadable, InputError, Refused, StoreError, StoreUnavailable
-from tasks.operations.backup.segment_packing import pack_and_verify_segments
 from tasks.operations.restore.model import SnapshotChoice
 from tests.support.restore.sources import add_openable_snapshot, fetch_choice
 from tests.support.snapshots.segments import (

@@ -11,7 +11,6 @@ import pytest
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.snapshots import ContinuousBackupSettings, RetentionSettings, SigningSettings
 from tasks.data.copies.latest import find_snapshot
-from tasks.data.snapshots.display.snapshots import summarize_catalog
 from tasks.data.snapshots.format.manifest import manifest_key
 from tasks.data.snapshots.format.marks import Pin, Unpin, write_mark
 from tasks.data.snapshots.stores.base import ObjectInfo
@@ -28,6 +27,7 @@ from tasks.operations.backup.snapshot_removal import (
     resolve_snapshot_names,
     review_retention,
 )
+from tasks.operations.backup.snapshot_tables import summarize_catalog
 from tests.support.config import etcd_specs
 from tests.support.snapshots.disk_faults import unreadable_objects
 from tests.support.snapshots.pruning import apply_prune_step

@@ -15,15 +15,15 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.config.load import load_cluster
 from tasks.base.config.values import PathContext
 from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
-from tasks.data.snapshots.bundle.recovered_cluster_file import BackupLocation, recover_cluster_file
 from tasks.data.snapshots.bundle.recovery_bundle import CLIENT_CERTIFICATE_FILES, RecoveryBundle, recovery_bundle_key
+from tasks.data.snapshots.bundle.search import find_recovery_bundle
 from tasks.data.snapshots.format.age_keys import EncryptionKeys
 from tasks.data.snapshots.format.manifest import Manifest
 from tasks.data.snapshots.format.signing import format_public_key, sign_object
 from tasks.data.snapshots.repository import read_repository
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import InputError, Refused
-from tasks.operations.backup.bundle_search import find_recovery_bundle
+from tasks.operations.backup.recovered_cluster_file import BackupLocation, recover_cluster_file
 from tests.support.cli.outputs import invoke
 from tests.support.kubernetes.control_plane import make_control_plane_files
 from tests.support.snapshots.bundles import cluster_with_ca, make_bundle

@@ -8,23 +8,22 @@ from typing import Any
 
 import pytest
 
+from tasks.base.config.recovery_target import RecoveryTarget, parse_recovery_target
 from tasks.base.config.snapshots import RetentionSettings
 from tasks.data.copies.latest import find_snapshot
 from tasks.data.snapshots.capture.segment_backlog import SegmentWriter
 from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.database.bolt_file import BoltEditor, BoltFile
 from tasks.data.snapshots.database.contents import append_checksum
-from tasks.data.snapshots.display.snapshots import describe_rebuilt_state
-from tasks.data.snapshots.download.fetch import download_snapshot
+from tasks.data.snapshots.download.fetch import describe_rebuilt_state, download_snapshot
 from tasks.data.snapshots.segments.chains import iter_current_segments
 from tasks.data.snapshots.segments.files import encode_segment, fingerprint_record, parse_record_revision, read_segment
+from tasks.data.snapshots.segments.packing import PackingResult, pack_and_verify_segments
 from tasks.data.snapshots.segments.rebuild import replay_changes_to_target, truncate_to_revision
-from tasks.data.snapshots.segments.recovery_target import RecoveryTarget, parse_recovery_target
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import EtcdFlowsError, InputError, Refused, SnapshotDamaged
 from tasks.operations.backup import resume_point
 from tasks.operations.backup.resume_point import ResumePoint, find_outdated_base_snapshot, find_resume_point
-from tasks.operations.backup.segment_packing import PackingResult, pack_and_verify_segments
 from tasks.operations.backup.snapshot_removal import review_retention
 from tests.support.snapshots.encryption import KEYS, RECIPIENTS
 from tests.support.snapshots.etcd_tools import create_empty_database

@@ -13,11 +13,11 @@ from tasks.data.copies.latest import find_snapshot, list_unusable_newer_data
 from tasks.data.snapshots.format.signing import format_public_key
 from tasks.data.snapshots.segments.files import SegmentContents, encode_segment
 from tasks.data.snapshots.segments.listing import read_segment_listing
+from tasks.data.snapshots.segments.packing import PackingResult, pack_and_verify_segments
 from tasks.data.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import StoreError
 from tasks.operations.backup.resume_point import find_resume_point
-from tasks.operations.backup.segment_packing import PackingResult, pack_and_verify_segments
 from tests.support.snapshots.segments import FIRST, LINEAGE, MINUTE, add_base_snapshot, add_segments, make_changes
 from tests.support.snapshots.store_builder import KEY, NOW, TRUSTED, UNTRUSTED_KEY, read_store_catalog
 

@@ -17,11 +17,11 @@ from tasks.data.snapshots.capture.segment_backlog import prepare_segment_backlog
 from tasks.data.snapshots.format.manifest import manifest_key
 from tasks.data.snapshots.format.signing import SigningKey, format_public_key, is_signed_by, sign_object
 from tasks.data.snapshots.segments.files import encode_segment, read_segment
+from tasks.data.snapshots.segments.packing import pack_and_verify_segments
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import StoreError
 from tasks.machines.pki.certificates import private_key_to_pem
 from tasks.operations.backup.resume_point import find_resume_point
-from tasks.operations.backup.segment_packing import pack_and_verify_segments
 from tests.support.cli.outputs import assert_matches_schema, invoke
 from tests.support.snapshots.segments import LINEAGE, MINUTE, add_base_snapshot, add_segments, make_changes
 from tests.support.snapshots.store_builder import KEY, TRUSTED, UNTRUSTED_KEY, add_stored_snapshot, read_store_catalog

@@ -10,6 +10,7 @@ import pyrage
 import pytest
 
 from flows.restore_drill import drill_selected_state, run_drill
+from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.config.release import ReleaseSpec
 from tasks.base.config.secrets import Secret, SecretRef
 from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
@@ -19,7 +20,6 @@ from tasks.data.snapshots.format.manifest import Manifest, manifest_key
 from tasks.data.snapshots.format.marks import VerifiedContents
 from tasks.data.snapshots.format.signing import SIGNING_KEY_FILE
 from tasks.data.snapshots.repository import read_repository
-from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.data.snapshots.verify.integrity import VerificationResult, record_verification, verify_snapshot_copy
 from tasks.data.snapshots.verify.temporary_member import SnapshotInspection

@@ -2,13 +2,13 @@
 
 from collections.abc import Iterable
 
+from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.units import plural
 from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.data.snapshots.catalog.recovery_target import extend_entry_to_last_change
 from tasks.data.snapshots.segments.files import SEGMENT_KEY_PREFIX, ChangeSegment, parse_segment_listing
 from tasks.data.snapshots.segments.listing import verify_segment_names
-from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
 from tasks.data.snapshots.stores.base import ObjectInfo, VersionHistory, collect_listing
 from tasks.data.snapshots.stores.cluster_stores import build_store_copy_command
 from tasks.data.snapshots.stores.manifests import parse_manifest_id

@@ -5,6 +5,11 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from datetime import datetime
 
+from tasks.base.config.recovery_target import (
+    RECOVERY_TARGET_PREFIXES,
+    RecoveryTarget,
+    parse_recovery_target,
+)
 from tasks.base.config.times import parse_past_time
 from tasks.base.copy_id import CopyId
 from tasks.base.messages import Command, Message, Wording
@@ -19,11 +24,6 @@ from tasks.data.snapshots.catalog.recovery_target import (
 )
 from tasks.data.snapshots.format.manifest import check_name_unambiguous, is_name_of_snapshot, parse_snapshot_id_time
 from tasks.data.snapshots.format.marks import VERIFICATION_LEVELS
-from tasks.data.snapshots.segments.recovery_target import (
-    RECOVERY_TARGET_PREFIXES,
-    RecoveryTarget,
-    parse_recovery_target,
-)
 from tasks.errors import InputError, Refused
 
 

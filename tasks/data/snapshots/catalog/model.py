@@ -8,6 +8,7 @@ from functools import cached_property
 from itertools import groupby
 from typing import Literal
 
+from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.copy_id import CopyId
 from tasks.base.messages import Wording
 from tasks.data.snapshots.catalog.status import (
@@ -24,7 +25,6 @@ from tasks.data.snapshots.format.marks import Mark, Verification, VerificationLe
 from tasks.data.snapshots.segments.chains import SegmentChain, list_chains
 from tasks.data.snapshots.segments.files import ChangeSegment
 from tasks.data.snapshots.segments.listing import IgnoredSegment
-from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
 from tasks.data.snapshots.stores.base import ObjectInfo
 from tasks.data.snapshots.stores.last_seen import LastSeenSnapshot
 

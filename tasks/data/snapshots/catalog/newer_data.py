@@ -8,13 +8,13 @@ from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Self
 
+from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.messages import Command, Message
 from tasks.base.output.units import plural
 from tasks.data.snapshots.catalog.deleted import lost_snapshots_remedy
 from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.data.snapshots.format.manifest import parse_snapshot_id_time
 from tasks.data.snapshots.segments.files import ChangeSegment
-from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
 from tasks.data.snapshots.stores.base import MAX_LISTED_OBJECTS
 from tasks.errors import Refused
 

@@ -8,12 +8,12 @@ state. With the stored changes after it (:mod:`tasks.data.snapshots.segments.fil
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
+from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.messages import Command, Message
 from tasks.base.output.units import format_time
 from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.data.snapshots.segments.chains import SegmentChain, list_chains
 from tasks.data.snapshots.segments.files import ChangeSegment
-from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
 from tasks.errors import InputError, Refused
 from tasks.machines.timelines.record import MIN_REVISION_BUMP
 

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from tasks.base.config.ownership import is_trusted_user
+from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.copy_id import CopyId
 from tasks.base.local.durable import rename_durably, write_back_early
 from tasks.base.local.file_locks import try_lock
@@ -23,6 +24,7 @@ from tasks.base.local.output_files import check_name_unused
 from tasks.base.local.scratch import check_local_disk_space
 from tasks.base.messages import Message, Options
 from tasks.base.output.progress import ProgressMeter
+from tasks.base.output.units import plural, replace_unprintable
 from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.database.contents import (
     CHECKSUM_TRAILER_BYTES,
@@ -31,15 +33,13 @@ from tasks.data.snapshots.database.contents import (
     SnapshotHasher,
     append_checksum,
 )
-from tasks.data.snapshots.database.file import Database
-from tasks.data.snapshots.display.snapshots import describe_rebuilt_state
+from tasks.data.snapshots.database.file import Database, RebuiltState
 from tasks.data.snapshots.format.age_keys import DecryptionKeys, missing_age_key_remedy
 from tasks.data.snapshots.format.codec import decode_snapshot_stream
 from tasks.data.snapshots.format.manifest import Manifest
 from tasks.data.snapshots.segments.files import ChangeSegment, SegmentContents, read_segment
 from tasks.data.snapshots.segments.listing import read_segment_listing
 from tasks.data.snapshots.segments.rebuild import replay_changes_to_target, truncate_to_revision
-from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
 from tasks.data.snapshots.stores.base import PARALLEL_STORE_READS, SnapshotStore
 from tasks.data.snapshots.stores.confirmation import FailedReads
 from tasks.errors import (
@@ -461,3 +461,35 @@ def _translate_disk_errors(path: Path) -> Iterator[None]:
             state="no file was written",
             remedy="check the disk, then fetch again",
         ) from error
+
+
+def describe_rebuilt_state(entry: CatalogEntry, rebuilt: RebuiltState) -> tuple[str, ...]:
+    """Return notes for the operator about a state that was rebuilt for a recovery target; none for a plain snapshot."""
+    if entry.recovery_target is None:
+        return ()
+    origin = (
+        f"snapshot {entry.id} and the changes after it" if entry.segments else f"the history in snapshot {entry.id}"
+    )
+    known_until = RecoveryTarget(time=rebuilt.time)
+    state = f"the state at {entry.recovery_target}" if rebuilt.is_time_exact else f"the state at {known_until} or later"
+    notes = [f"revision {rebuilt.revision}, {state}, from {origin}"]
+    if not rebuilt.is_time_exact:
+        consequence = "may be missing" if entry.recovery_target.time else "may be included"
+        notes.append(f"the time is approximate: changes after {known_until} have no recorded time, and {consequence}")
+    elif entry.recovery_target.is_latest:
+        notes.append(
+            "it has all key changes up to then, including deletions; to restore an earlier state, give its time: "
+            "'at 2026-12-01 14:30 UTC'"
+        )
+    if not (entry.recovery_target.time or rebuilt.time):
+        notes.append(f"its time was not recorded; it is from before {RecoveryTarget(time=entry.manifest.started)}")
+    if rebuilt.later_changes_by_prefix:
+        prefix_counts = [item for item in rebuilt.later_changes_by_prefix.items() if item[0]]
+        most_changed = sorted(prefix_counts, key=lambda item: (-item[1], item[0]))[:3]
+        prefixes = ", ".join(
+            f"{replace_unprintable(prefix.decode(errors='backslashreplace'))} ({count})"
+            for prefix, count in most_changed
+        )
+        prefix_note = f", mostly in {prefixes}" if prefixes else ""
+        notes.append(f"{plural(sum(rebuilt.later_changes_by_prefix.values()), 'key')} changed after that{prefix_note}")
+    return tuple(notes)

@@ -7,9 +7,9 @@ from functools import cached_property
 from itertools import accumulate, groupby
 from operator import attrgetter
 
+from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.data.snapshots.format.manifest import Manifest
 from tasks.data.snapshots.segments.files import ChangeSegment, segment_sort_key
-from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
 
 #: Seconds by which a time may be wrong: changes are seen later than they are made, and times are rounded.
 SEGMENT_TIME_SLACK_SECONDS = 1.0

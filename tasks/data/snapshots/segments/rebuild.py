@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 from pathlib import Path
 
+from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.protobuf import parse_message
 from tasks.data.snapshots.database.bolt_file import BoltEditor, BoltFile, BoltItem, create_empty_bolt_file
 from tasks.data.snapshots.database.contents import (
@@ -19,9 +20,9 @@ from tasks.data.snapshots.database.contents import (
     iter_mvcc_records,
     read_compacted_revision,
 )
+from tasks.data.snapshots.database.file import RebuiltState
 from tasks.data.snapshots.database.messages import KeyValue, Lease
 from tasks.data.snapshots.segments.files import SegmentContents, parse_record_revision
-from tasks.data.snapshots.segments.recovery_target import RebuiltState, RecoveryTarget
 from tasks.errors import Refused
 
 #: TTL in seconds for a lease that ended after the target, so that its own TTL is unknown. Short, since its keys, such

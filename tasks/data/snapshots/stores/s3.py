@@ -2,7 +2,7 @@
 
 A versioned bucket keeps earlier versions behind delete markers and overwritten objects. An object of a store is
 written once, so the oldest version of a key is the original. Only its signature may be replaced later
-(:mod:`tasks.operations.backup.sign_again`): of a signed object, the first version that a trusted key has signed is
+(:mod:`~.repository.sign_again`): of a signed object, the first version that a trusted key has signed is
 used. Deleting an object without naming a version only adds a delete marker, which every writer may do, also with object
 lock.
 

@@ -11,7 +11,6 @@ from tasks.base.output.units import format_age, format_date, format_size, format
 from tasks.data.snapshots.catalog import DAMAGE_KINDS, Catalog, CatalogEntry, describe_lost_snapshots
 from tasks.data.snapshots.format.manifest import CORRUPT_ALARM_NOTE, Manifest, shorten_snapshot_id
 from tasks.data.snapshots.format.marks import Verification
-from tasks.data.snapshots.segments.recovery_target import RebuiltState, RecoveryTarget
 
 #: Maximum characters for the reason of a snapshot, and for what is wrong with it; ``snapshots show`` prints all.
 MAX_TABLE_NOTE_CHARS = 60
@@ -155,35 +154,3 @@ def describe_recovery_windows(catalog: Catalog) -> str:
     windows = [(math.ceil(start), end) for start, end in catalog.recovery_windows]
     ranges = ", and from ".join(f"{format_time(start)} to {format_time(end)}" for start, end in windows if start <= end)
     return f"point-in-time recovery is possible from {ranges}" if ranges else ""
-
-
-def describe_rebuilt_state(entry: CatalogEntry, rebuilt: RebuiltState) -> tuple[str, ...]:
-    """Return notes for the operator about a state that was rebuilt for a recovery target; none for a plain snapshot."""
-    if entry.recovery_target is None:
-        return ()
-    origin = (
-        f"snapshot {entry.id} and the changes after it" if entry.segments else f"the history in snapshot {entry.id}"
-    )
-    known_until = RecoveryTarget(time=rebuilt.time)
-    state = f"the state at {entry.recovery_target}" if rebuilt.is_time_exact else f"the state at {known_until} or later"
-    notes = [f"revision {rebuilt.revision}, {state}, from {origin}"]
-    if not rebuilt.is_time_exact:
-        consequence = "may be missing" if entry.recovery_target.time else "may be included"
-        notes.append(f"the time is approximate: changes after {known_until} have no recorded time, and {consequence}")
-    elif entry.recovery_target.is_latest:
-        notes.append(
-            "it has all key changes up to then, including deletions; to restore an earlier state, give its time: "
-            "'at 2026-12-01 14:30 UTC'"
-        )
-    if not (entry.recovery_target.time or rebuilt.time):
-        notes.append(f"its time was not recorded; it is from before {RecoveryTarget(time=entry.manifest.started)}")
-    if rebuilt.later_changes_by_prefix:
-        prefix_counts = [item for item in rebuilt.later_changes_by_prefix.items() if item[0]]
-        most_changed = sorted(prefix_counts, key=lambda item: (-item[1], item[0]))[:3]
-        prefixes = ", ".join(
-            f"{replace_unprintable(prefix.decode(errors='backslashreplace'))} ({count})"
-            for prefix, count in most_changed
-        )
-        prefix_note = f", mostly in {prefixes}" if prefixes else ""
-        notes.append(f"{plural(sum(rebuilt.later_changes_by_prefix.values()), 'key')} changed after that{prefix_note}")
-    return tuple(notes)

@@ -8,7 +8,8 @@ from tasks.base.output.artifacts import format_artifact
 from tasks.base.output.blocks import Block, Notes, Table, Text
 from tasks.base.output.snapshot_list import SnapshotList
 from tasks.base.output.units import format_size, format_time, plural
-from tasks.data.snapshots.display.snapshots import (
+from tasks.data.snapshots.repository import Repository
+from tasks.operations.backup.snapshot_tables import (
     SnapshotCopies,
     count_snapshot_keys,
     describe_snapshot,
@@ -17,7 +18,6 @@ from tasks.data.snapshots.display.snapshots import (
     join_by_store,
     summarize_catalog,
 )
-from tasks.data.snapshots.repository import Repository
 
 #: Maximum number of snapshots on the page.
 _MAX_PAGE_ROWS = 200

@@ -1,8 +1,7 @@
-"""The state to recover, as the operator names it, and the one that was reached. Pure."""
+"""The state to recover, as the operator names it. Pure."""
 
 import re
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import UTC, datetime
 
 from tasks.base.config.times import parse_past_time
@@ -45,16 +44,3 @@ def parse_recovery_target(text: str) -> RecoveryTarget:
             return RecoveryTarget(int(match[1]))
         raise InputError("revisions start at 1", remedy="give 1 or a higher revision")
     return RecoveryTarget(time=parse_past_time(text).timestamp())
-
-
-@dataclass(frozen=True)
-class RebuiltState:
-    """The state that a database was rebuilt to."""
-
-    revision: int  # the newest in the database
-    time: float = 0.0  # Unix time up to which it has all changes; 0 if unknown
-    is_time_exact: bool = True  # False unless the recorder was up to date then
-    was_recorder_behind: bool = False  # whether that is known to be the reason; segments of 0.2.0 may not show it
-    # Number of keys that the snapshot shows as changed later, by the first two parts of their paths (b"" for keys
-    # without a path)
-    later_changes_by_prefix: Mapping[bytes, int] = field(default_factory=dict)

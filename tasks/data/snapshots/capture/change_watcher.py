@@ -1,4 +1,4 @@
-"""Watch all keys of a running cluster, and cut their changes into segments; :mod:`.continuous` stores those."""
+"""Watch all keys of a running cluster, and cut their changes into segments."""
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -6,6 +6,7 @@ from contextlib import suppress
 
 from tasks.base.messages import Command, Message
 from tasks.base.output.units import format_duration
+from tasks.data.snapshots.capture.revision_times import RevisionSample, RevisionSampler, date_revisions
 from tasks.data.snapshots.database.bolt_file import BoltItem
 from tasks.data.snapshots.database.contents import REVISION_KEY_STRUCT
 from tasks.data.snapshots.segments.chains import SEGMENT_TIME_SLACK_SECONDS
@@ -16,7 +17,6 @@ from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.etcd.errors import is_auth_error
 from tasks.machines.etcd.members import REFUSING_AUTH, AuthStatus
 from tasks.machines.etcd.watch import KeyChange
-from tasks.operations.backup.revision_times import RevisionSample, RevisionSampler, date_revisions
 
 
 def _new_snapshot_remedy() -> Message:

@@ -1,1 +1,0 @@
-"""Catalogs as text for people."""
