@@ -17,6 +17,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit, urlunsplit
+lazy import tomllib
 
 from pydantic_core import from_json
 lazy import httpx
@@ -339,7 +340,7 @@ def find_prefect_api(environ: Mapping[str, str], working_directory: Path) -> Pre
     """The configured API, or else that of ``serve`` on this machine; None if there is none.
 
     Prefect's settings can also be in files. Importing Prefect takes seconds, so its settings are read only if one of
-    these files mentions an API.
+    these files may set an API.
     """
     url = environ.get("PREFECT_API_URL")
     if url == "":  # set but empty: use no API
@@ -348,7 +349,7 @@ def find_prefect_api(environ: Mapping[str, str], working_directory: Path) -> Pre
         skip = environ.get("PREFECT_API_TLS_INSECURE_SKIP_VERIFY", "").lower() in ("1", "true", "yes")
         auth, ca, key = (environ.get(f"PREFECT_API_{name}", "") for name in ("AUTH_STRING", "SSL_CERT_FILE", "KEY"))
         return PrefectApi(url, auth, "PREFECT_API_URL", ca, skip, key)
-    if any(_mentions_api_url(path) for path in _list_settings_files(environ, working_directory)):
+    if any(_may_set_api_url(path) for path in _list_settings_files(environ, working_directory)):
         api = PrefectApi.from_prefect_settings("Prefect's profile or settings file")
         if api.url:
             return api
@@ -384,9 +385,11 @@ def _list_settings_files(environ: Mapping[str, str], working_directory: Path) ->
     return [profiles, *(file for file in local_files if not describe_foreign_control(file))]
 
 
-def _mentions_api_url(path: Path) -> bool:
+def _may_set_api_url(path: Path) -> bool:
     try:
-        text = path.read_text(errors="replace").upper()
-    except OSError:
+        text = path.read_text(errors="replace")
+        if path.name == "pyproject.toml":
+            return "prefect" in tomllib.loads(text).get("tool", {})
+    except OSError, tomllib.TOMLDecodeError:
         return False
-    return "PREFECT_API_URL" in text or ("PREFECT" in text and "API" in text and "URL" in text)
+    return ("PREFECT_API_URL" if path.name == ".env" else "URL") in text.upper()

@@ -330,6 +330,24 @@ def test_the_served_api_is_used_unless_the_environment_names_another(tmp_path: P
     assert configured_api.url == "https://elsewhere/api"
 
 
+@pytest.mark.parametrize(
+    ("name", "text", "is_read"),
+    [
+        ("pyproject.toml", "[project]\ndependencies = ['prefect', 'fastapi']\n[project.urls]\n", False),
+        ("pyproject.toml", "[tool]\nprefect.api.url = 'http://elsewhere/api'\n", True),
+        ("prefect.toml", "[api]\nurl = 'http://elsewhere/api'\n", True),
+        (".env", "PREFECT_LOGGING_LEVEL=INFO\nSHOP_API_URL=http://elsewhere/api\n", False),
+        (".env", "prefect_api_url=http://elsewhere/api\n", True),
+    ],
+)
+def test_prefect_is_imported_only_for_a_file_that_may_set_its_api(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, text: str, is_read: bool
+) -> None:
+    (tmp_path / name).write_text(text)
+    monkeypatch.setattr(PrefectApi, "from_prefect_settings", lambda _source: API)
+    assert find_prefect_api({"HOME": str(tmp_path)}, tmp_path) == (API if is_read else None)
+
+
 @pytest.mark.parametrize(("active", "port"), [("team", 4201), ("local", 4200)])
 def test_commands_prefer_the_api_in_the_prefect_profile_to_a_served_one(tmp_path: Path, active: str, port: int) -> None:
     """Prefect reads its profiles before it is known that the active one has no API."""
