@@ -4,12 +4,12 @@ FILE gets one JSON object per line: seconds since the process started, CPU secon
 of the event. Additional ``clock`` events mark the imports and the end of the process.
 """
 
-import atexit
 import json
 import os
 import sys
 import time
 from pathlib import Path
+from typing import NoReturn
 
 from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
 
@@ -41,19 +41,21 @@ def main() -> None:
         note("clock", "imported")
         return flow
 
+    def note_end(code: object = 0, /) -> NoReturn:
+        note("clock", "result")
+        raise SystemExit(code)
+
     def listen(event: ProgressEvent) -> None:
         note(event.kind, str(event.text))
 
     from deployments.cli import flow_runner
     from deployments.cli import main as cli
-    from deployments.cli.library_output import silence_libraries
 
     import_flow = flow_runner.import_flow
     setattr(flow_runner, "import_flow", watched)  # noqa: B010 - mypy refuses an assignment
-    atexit.register(note, "clock", "result")
+    sys.exit = note_end  # click's last call; the program then ends without Python's exit handlers
     with subscribe_to_progress(listen):
-        silence_libraries()
-        cli.main(prog_name="etcd-flows")
+        cli.run_cli()
 
 
 if __name__ == "__main__":
