@@ -8,6 +8,7 @@ In a checkout, also: ``flows/adopt_cluster.py:adopt_cluster``
 """
 
 from collections.abc import Collection
+from dataclasses import replace
 
 from flows.declarations.clusters import AdoptCluster
 from flows.reports.common import PlanModel, PlannedReport
@@ -17,6 +18,7 @@ from flows.runtime.cluster_flow import cluster_flow
 from tasks.base.config.cluster import Cluster
 from tasks.data.cluster.locking import cluster_lock
 from tasks.data.cluster.needs import check_needs
+from tasks.data.cluster.outdated_file import check_file_once
 from tasks.data.cluster.safety_snapshot import plan_safety_snapshot
 from tasks.machines.pki.authority import load_ca_without_key
 from tasks.machines.plans.model import Plan, make_plan
@@ -42,6 +44,7 @@ def adopt_cluster(cluster: Cluster, options: AdoptCluster) -> PlannedReport:
     if not options.plan_only:
         check_confirmation(cluster, options.confirm)
     state = inspect_for_adoption(cluster)
+    check_file_once(replace(state.running, cluster=state.cluster, facts=state.managed_facts))
     identity = ClusterIdentity.generate()
 
     def plan_from(state: AdoptionState) -> Plan:

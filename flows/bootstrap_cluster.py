@@ -20,11 +20,9 @@ from flows.runtime.apply import apply_plan
 from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
 from flows.runtime.outdated_file import (
-    judge_file,
     keep_current_settings,
     record_before_changes,
     record_file_on_hosts,
-    warn_if_outdated,
 )
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message, Options
@@ -33,6 +31,7 @@ from tasks.data.cluster.authority import recover_ca
 from tasks.data.cluster.inspect import inspect_cluster, refresh_state
 from tasks.data.cluster.locking import cluster_lock
 from tasks.data.cluster.needs import check_needs
+from tasks.data.cluster.outdated_file import warn_if_outdated
 from tasks.data.cluster.state import ClusterState
 from tasks.data.kubernetes.api_server import plan_api_repair
 from tasks.errors import raise_if_errors
@@ -64,7 +63,7 @@ def bootstrap_cluster(cluster: Cluster, options: BootstrapCluster) -> BootstrapR
     state = inspect_cluster(cluster)
     file_version = state.cluster.release.version
     # Members keep their version: only upgrade-cluster changes it.
-    state = judge_file(replace(state, cluster=with_installed_version(state.cluster, state.facts)), options.store)
+    state = replace(state, cluster=with_installed_version(state.cluster, state.facts))
     if snapshot:
         state = keep_current_settings(state)
 

@@ -23,7 +23,7 @@ from flows.runtime.apply import apply_plan
 from flows.runtime.approval import check_confirmation, confirm_or_ask_for_approval, name_requesters
 from flows.runtime.approval_model import ApprovalRequest
 from flows.runtime.cluster_flow import cluster_flow
-from flows.runtime.outdated_file import judge_file, keep_current_settings
+from flows.runtime.outdated_file import keep_current_settings
 from tasks.base.config.cluster import Cluster
 from tasks.base.local.scratch import local_scratch_directory
 from tasks.data.cluster.authority import recover_ca
@@ -70,13 +70,13 @@ def disaster_restore(cluster: Cluster, options: DisasterRestore) -> RestoreRepor
     request = _build_request(options, approval)
     check_request(cluster, request)
 
-    state = inspect_cluster(cluster, request.lost_hosts)
+    state = keep_current_settings(inspect_cluster(cluster, request.lost_hosts))  # an outdated file reverts nothing
+    request = replace(request, lost_hosts=state.lost_hosts)
     may_be_skipped = not options.again and not options.plan_only
     repeat_command = build_repeat_command(cluster, options)
     if may_be_skipped:
         check_repeated_id(state, request.choice, repeat_command)
     check_restore_allowed(state, request)
-    state = keep_current_settings(judge_file(state, request.choice.store))  # an outdated cluster file reverts nothing
 
     with local_scratch_directory() as scratch:
         source = fetch_restore_source(state, request, scratch)

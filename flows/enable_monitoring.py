@@ -14,7 +14,7 @@ from flows.reports.common import PlanModel
 from flows.reports.monitoring import MonitoringReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.cluster_flow import cluster_flow
-from flows.runtime.outdated_file import check_file_is_current, record_before_changes, record_file_on_hosts
+from flows.runtime.outdated_file import record_before_changes, record_file_on_hosts
 from tasks.base.config.cluster import Cluster
 from tasks.data.clients.live_users import is_auth_enabled
 from tasks.data.clients.metrics_access import check_prometheus_cannot_write
@@ -47,7 +47,7 @@ def enable_monitoring(cluster: Cluster, options: EnableMonitoring) -> Monitoring
     if options.remove:
         return disable_monitoring(cluster, plan_only=options.plan_only)
     inputs = read_monitoring_inputs(cluster)
-    state = check_file_is_current(inspect_cluster(cluster), "hosts", "etcd", "pki", "monitoring", "receivers")
+    state = inspect_cluster(cluster)
     recover_ca(cluster, state.facts)  # on a machine that lacks it
     facts = inspect_monitoring_host(cluster)
     if state.quorum is None and not is_monitored(cluster, facts):
@@ -125,6 +125,7 @@ def plan_monitoring(changes: MonitoringChanges) -> Plan:
 
 def disable_monitoring(cluster: Cluster, *, plan_only: bool) -> MonitoringReport:
     """Remove the cluster from its monitoring host; with the last cluster, also the programs."""
+    inspect_cluster(cluster)  # the hosts know whether the cluster file is outdated
     plan = inspect_and_plan_monitoring_removal(cluster, FLOW)
     publish_plan(plan)
     if plan_only:

@@ -15,7 +15,7 @@ from flows.declarations.clusters import AddMember, ReplaceMember
 from flows.reports.members import JoinReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.approval import check_confirmation, name_requesters
-from flows.runtime.outdated_file import judge_file, keep_current_settings, record_file_on_hosts
+from flows.runtime.outdated_file import keep_current_settings, record_file_on_hosts
 from flows.runtime.repair import authorize_replacement, record_if_replaced
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.shared_settings import name_entry
@@ -62,7 +62,7 @@ def join_member(cluster: Cluster, options: AddMember | ReplaceMember) -> JoinRep
     warn_unreachable_hosts(state.host_errors)
     check_has_newest_data(state, options.accept)  # a cluster that serves may be an empty one
     state = replace(state, cluster=with_installed_version(state.cluster, state.facts_of_listed_members))
-    state = keep_current_settings(judge_file(state))  # an outdated cluster file reverts nothing
+    state = keep_current_settings(state, host.name)  # an outdated cluster file reverts nothing
     reachable = state.cluster.with_only_hosts(state.facts)  # settings name all members, but only these are changed
     identity = ClusterIdentity.generate()  # for a cluster of another tool, which has no timeline yet
     recover_ca(reachable, state.facts)  # on a machine that lacks it

@@ -15,9 +15,11 @@ from flows.reports.maintenance import MaintenanceReport, compare_database_sizes
 from flows.runtime.apply import apply_plan
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.base.config.cluster import Cluster
+from tasks.base.config.setting_history import RESTART_HOOKS
 from tasks.base.local.state_dir import cluster_state_dir, hold_local_command_lock
 from tasks.data.cluster.inspect import inspect_cluster, refresh_state
 from tasks.data.cluster.needs import check_needs
+from tasks.data.cluster.outdated_file import check_file_is_current
 from tasks.data.cluster.state import ClusterState
 from tasks.health.advice.live import require_healthy_cluster
 from tasks.machines.hosts.facts import HostFacts
@@ -44,6 +46,8 @@ def maintain_cluster(cluster: Cluster, options: MaintainCluster) -> MaintenanceR
     state = inspect_cluster(cluster)
     reachable = state.cluster.with_only_hosts(state.facts)
     plan = plan_maintenance(state, options)
+    is_repair = has_only_nospace_alarms(state.quorum)
+    check_file_is_current(state.cluster, *(() if is_repair or plan.empty else RESTART_HOOKS))
     publish_plan(plan)
     check_needs(state.cluster, plan, state.facts, plan_only=options.plan_only)
     sizes_before = {name: status.db_bytes for name, status in state.statuses.items()}
@@ -55,8 +59,7 @@ def maintain_cluster(cluster: Cluster, options: MaintainCluster) -> MaintenanceR
     lock = checks.lock_for_maintenance(state, plan)
     apply_plan(reachable, plan, lock, lambda facts: plan_maintenance(refresh_state(state, facts), options))
     databases = compare_database_sizes(sizes_before, checks.measure_databases(reachable, state.facts))
-    was_full = has_only_nospace_alarms(state.quorum)
-    largest = find_largest_prefixes_or_warn(reachable) if options.largest or was_full else []
+    largest = find_largest_prefixes_or_warn(reachable) if options.largest or is_repair else []
     return MaintenanceReport(plan=PlanModel.from_plan(plan), applied=True, databases=databases, largest=largest)
 
 

@@ -19,6 +19,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.data.cluster.inspect import refresh_state
 from tasks.data.cluster.locking import cluster_lock
 from tasks.data.cluster.needs import check_needs
+from tasks.data.cluster.outdated_file import check_file_once
 from tasks.health.advice.live import check_has_newest_data
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.plans.model import Phase, Plan, Stage, make_plan
@@ -42,6 +43,7 @@ def remove_member(cluster: Cluster, options: RemoveMember) -> RemovalReport:
     if not options.plan_only:
         check_confirmation(cluster, options.confirm)
     removal = inspect_for_removal(cluster, host)
+    check_file_once(removal.state)
     if removal.entry:  # otherwise, an interrupted run has already changed the member list
         check_has_newest_data(removal.state, options.accept)
     plan = plan_removal(removal)

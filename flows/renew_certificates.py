@@ -14,7 +14,6 @@ from flows.declarations.clusters import RenewCertificates
 from flows.reports.common import PlanModel, PlannedReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.cluster_flow import cluster_flow
-from flows.runtime.outdated_file import check_file_is_current
 from tasks.base.config.cluster import Cluster
 from tasks.data.cluster.authority import recover_ca
 from tasks.data.cluster.facts import raise_host_errors
@@ -45,7 +44,7 @@ RENEW_ALL = 1.0
 @cluster_flow(RenewCertificates)
 def renew_certificates(cluster: Cluster, options: RenewCertificates) -> PlannedReport:
     renew_at = RENEW_ALL if options.every else RENEW_AT_HALF_LIFETIME
-    state = check_file_is_current(inspect_cluster(cluster), "hosts", "pki")
+    state = inspect_cluster(cluster)
     cluster = state.cluster
     recover_ca(cluster, state.facts)  # on a machine that lacks it
     member_plan = plan_renewal(state, renew_at, datetime.now(UTC))

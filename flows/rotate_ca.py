@@ -16,7 +16,6 @@ from flows.reports.common import PlanModel, PlannedReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
-from flows.runtime.outdated_file import check_file_is_current
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message, Options
 from tasks.base.run import current_run
@@ -53,7 +52,7 @@ def rotate_ca(cluster: Cluster, options: RotateCa) -> PlannedReport:
     stage = options.stage
     if not options.plan_only:
         check_confirmation(cluster, options.confirm)
-    whole_state = state = check_file_is_current(inspect_cluster(cluster), "hosts", "pki")
+    whole_state = state = inspect_cluster(cluster)
     hosts_ca = decide_cluster_ca(cluster.with_only_hosts(state.facts), state.facts, None)
     rotation = read_ca_rotation(cluster.pki, hosts_ca.pem_to_import)
     cluster = ca_rotation.select_hosts_for_ca_stage(state, rotation, stage, datetime.now(UTC))

@@ -17,14 +17,17 @@ Prefect entrypoint: ``flows.snapshot_backup.snapshot_backup``
 In a checkout, also: ``flows/snapshot_backup.py:snapshot_backup``
 """
 
+from dataclasses import replace
+
 from flows.declarations.backups import SnapshotBackup
 from flows.reports.backup import BackupReport, PlannedBackupReport
 from flows.runtime.cluster_flow import cluster_flow
-from flows.runtime.outdated_file import add_file_status, warn_if_outdated
 from flows.runtime.requester import name_requester
 from tasks.base.config.cluster import Cluster
 from tasks.base.overrides import Override
 from tasks.data.cluster.authority import recover_ca_if_missing
+from tasks.data.cluster.outdated_file import read_store_histories, warn_if_outdated
+from tasks.data.snapshots.bundle.current_file import judge_cluster_file
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.data.snapshots.stores.phase import apply_store_plan
 from tasks.health.checks.next_backup import note_refused_backup
@@ -55,7 +58,8 @@ def snapshot_backup(cluster: Cluster, options: SnapshotBackup) -> PlannedBackupR
         if not options.plan_only:
             recover_ca_if_missing(responding)  # so that this backup has it, too
         elif Override.EARLIER_SETTINGS not in options.accept:  # a backup learns this from the stores that it writes to
-            cluster = add_file_status(cluster, read_host_histories(cluster, responding.hosts))
+            histories = (*read_store_histories(cluster), *read_host_histories(cluster, responding.hosts))
+            cluster = replace(cluster, file_status=judge_cluster_file(cluster, *histories))
             warn_if_outdated(cluster)
         backup = Backup(cluster, stores, sources, options.kind, options.reason, requester, is_confirmed, options.accept)
         plan = plan_backup(backup)

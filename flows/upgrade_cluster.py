@@ -15,7 +15,7 @@ from flows.reports.common import PlanModel
 from flows.reports.upgrade import UpgradeReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.cluster_flow import cluster_flow
-from flows.runtime.outdated_file import check_file_is_current, record_before_changes
+from flows.runtime.outdated_file import record_before_changes
 from tasks.base.config.cluster import Cluster
 from tasks.base.overrides import Override
 from tasks.data.cluster.facts import add_lost_host_remedies, raise_host_errors
@@ -49,7 +49,7 @@ FLOW = UpgradeCluster.flow.name
 @cluster_flow(UpgradeCluster)
 def upgrade_cluster(cluster: Cluster, options: UpgradeCluster) -> UpgradeReport:
     check_target_version_set(cluster)
-    state = check_file_is_current(inspect_cluster(cluster), "hosts", "etcd", "monitoring")
+    state = inspect_cluster(cluster)
     cluster = state.cluster
     raise_host_errors(add_lost_host_remedies(cluster, state.facts, dict(state.host_errors)))
     plan = plan_upgrade(state, options.accept)

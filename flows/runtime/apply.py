@@ -14,6 +14,7 @@ from tasks.base.messages import Message, Options
 from tasks.base.output.progress import emit
 from tasks.base.run import current_run, task
 from tasks.data.cluster.authority import ensure_ca_for_plan, ensure_operator_certificate
+from tasks.data.cluster.inspect import inspect_cluster
 from tasks.data.cluster.locking import Locked
 from tasks.errors import Refused
 from tasks.machines.install.download import fetch_etcd_releases
@@ -57,6 +58,8 @@ def apply_plan[FactsT](
     """
     if plan.empty:
         return None
+    if current_run().unchecked_sections:  # no flow changes a host before the cluster file is judged
+        inspect_cluster(cluster)
     announce_plan(plan)
     releases = fetch_releases(cluster, plan)  # first: it may take long, or fail
     if approval:

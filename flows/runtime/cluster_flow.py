@@ -19,6 +19,7 @@ lazy from prefect import Flow
 from flows.declarations.options import FlowOptions
 from flows.runtime.approval_model import ApprovalNeeded
 from flows.runtime.load import load_flow_cluster
+from flows.runtime.needed_sections import list_needed_sections
 from flows.runtime.notifications import announce_report, notify_at_end
 from flows.runtime.option_times import check_option_times
 from flows.runtime.prefect.blocks import read_secret_block
@@ -87,6 +88,8 @@ class DirectFlow[OptionsT: FlowOptions, ReportT: Report]:
         check_option_times(options, is_deployed=current_run().deployed)
         current_run().is_plan_only = getattr(options, "plan_only", False)
         current_run().trusted_signers = getattr(options, "trust_signers", ())
+        current_run().only_store = getattr(options, "store", "")
+        current_run().unchecked_sections = list_needed_sections(options)
         with report_slow_steps():
             try:
                 loaded_cluster = load_flow_cluster(cluster, options)

@@ -178,6 +178,8 @@ class Run:
         was_interrupted: Whether a signal has ended its work; the operator is waiting for its error.
         is_plan_only: Whether it only shows a plan, and so must not even record what it has seen.
         trusted_signers: Fingerprints of the signers whose data the operator trusts for this run only.
+        unchecked_sections: Those of the cluster file that must not be outdated; None once that is checked, or if never.
+        only_store: The name of the store that the operator has chosen as its source; empty for all.
         has_ui: Whether what it publishes is shown in Prefect's UI.
         url: Its page in Prefect's UI; empty if there is none.
         deployed: Whether a Prefect worker started it from a deployment: no person waits for this process.
@@ -198,6 +200,8 @@ class Run:
     was_interrupted = False
     is_plan_only = False
     trusted_signers: tuple[str, ...] = ()
+    unchecked_sections: tuple[str, ...] | None = None
+    only_store = ""
     has_ui = False
     url = ""
     deployed = False

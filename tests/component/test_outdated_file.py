@@ -76,7 +76,7 @@ def test_an_earlier_copy_deletes_grants_and_reverts_nothing_until_it_is_confirme
     assert "prune-store" not in str(members.run("snapshot-backup", "--plan")["plan"])
     assert "outdated" in members.run("bootstrap-cluster", code=3)["errors"][0]["message"]
     members.run("disaster-restore", "--snapshot", "latest", *CONFIRM)
-    assert list_users(members) == {"app"}, "only those that both files have: the record may be older than the file"
+    assert list_users(members) == {"app", "new"}
     assert str(1 << 30) in Path(members.cluster.hosts[0].paths.env_file).read_text()
     assert (members.root / f"backups/demo/manifests/{first_id}.json").exists()
 

@@ -4,7 +4,7 @@ Defaults that depend on other keys are resolved here.
 """
 
 import ipaddress
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal
@@ -154,8 +154,13 @@ class ClusterResolver:
         self.file = file
         self.context = context
 
-    def cluster(self, source: Path | None) -> Cluster:
-        """Build the cluster, with all defaults filled in; ``source`` is the file's path."""
+    def cluster(self, source: Path | None, expanded_texts: Collection[str] = ()) -> Cluster:
+        """Build the cluster, with all defaults filled in.
+
+        Args:
+            source: The file's path.
+            expanded_texts: The values in which a ``${NAME}`` was replaced.
+        """
         file, restore, hosts = self.file, self.file.restore, tuple(map(self._resolve_member, self.file.hosts))
         state_dir = file.pki.state_dir or self.context.state_home / "etcd-flows" / file.name
         return Cluster(
@@ -189,8 +194,8 @@ class ClusterResolver:
             monitoring=file.monitoring,
             monitoring_host=self._resolve_monitoring_host(file.monitoring) if file.monitoring else None,
             source=source,
-            shared_settings=list_shared_settings(file),
-            settings_with_defaults=list_shared_settings(file, with_defaults=True),
+            shared_settings=list_shared_settings(file, expanded_texts),
+            settings_with_defaults=list_shared_settings(file, expanded_texts, with_defaults=True),
         )
 
     def _list_receivers(self) -> tuple[AlertReceiver, ...]:

@@ -165,7 +165,7 @@ def _parse_and_check(text: str, collector: ProblemCollector, path: Path, environ
             model = ClusterFile.model_validate(_without_invalid_values(data, invalid_paths), context=context)
         except ValidationError:  # the rest can't be validated even in part; its problems are reported
             return None
-    cluster = ClusterResolver(model, context).cluster(path)
+    cluster = ClusterResolver(model, context).cluster(path, reader.expanded_texts)
     has_usable_hosts = ("hosts",) not in invalid_paths and not data.get("endpoints")
     check_context = ConfigCheckContext(model, cluster, collector, reader.places, invalid_paths)
     report_config_problems(check_context, hosts=has_usable_hosts)

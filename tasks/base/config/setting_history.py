@@ -11,8 +11,10 @@ import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
+from typing import NamedTuple
+from urllib.parse import unquote
 
-from tasks.base.config.shared_settings import PRESENT, compute_digest, name_entry, name_item
+from tasks.base.config.shared_settings import PRESENT, UNKNOWN, name_entry, name_item
 
 #: The digest of a setting that has its default, or of an entry or an item that does not exist.
 UNSET = "-"
@@ -20,14 +22,16 @@ ENCRYPTION = "snapshots.encryption"
 RECIPIENTS = f"{ENCRYPTION}.recipients"
 #: Stands for the key of unencrypted backups: once they are encrypted, plain data is retired like a key.
 PLAIN_DATA = "none"
-#: The sections from which the members get their settings and users.
-MEMBER_SECTIONS = ("hosts", "etcd", "pki", "clients", "monitoring")
+RESTART_HOOKS = ("maintenance.before_restart", "maintenance.after_restart")
+#: The sections that say which settings and users the members get, and how they are restarted.
+MEMBER_SECTIONS = ("hosts", "etcd", "pki", "clients", "monitoring", *RESTART_HOOKS)
 #: No store gets these: ``etcd.extra`` may have secrets, and new hosts have no monitoring that a file could revert.
 _HOST_SECTIONS = ("etcd.extra", "monitoring")
 
 #: No confirmation could replace a value of this generation, so its setting is no longer compared.
 _LAST_GENERATION = 10**18 - 1
-_LINE = re.compile(r"([0-9]{1,18}):([-+]|[0-9a-f]{12}):([\w.@%#~\[\]-]{1,400})", re.ASCII)
+_MAX_NAME_CHARS = 400
+_LINE = re.compile(rf"([0-9]{{1,18}}):([-+]|[0-9a-f]{{4}}):([\w.@%#~\[\]-]{{1,{_MAX_NAME_CHARS}}})", re.ASCII)
 #: Each manifest has the lines, and is limited to 1 MiB. A history that would be larger stays as it is.
 _MAX_HISTORY_BYTES = 400_000
 #: No earlier file can have had no stores. If all are new, the list was replaced, not reverted.
@@ -36,10 +40,11 @@ _STORE_ENTRY = re.compile(r"snapshots\.stores\[[^]]*\]")
 _USES = f"{ENCRYPTION}.uses"
 #: The settings by which backups are deleted.
 _RETENTION = re.compile(r"snapshots\.(continuous\.keep|(stores\[[^]]*\]\.)?retention\..*)")
-#: Which hosts there are is decided by etcd's member list.
 _HOST_ENTRY = re.compile(r"hosts\[[^]]*\]")
-#: Entries of this section are no settings: each says with which retention a copy of the file was last used.
+#: This section has no settings. In place of generations, its lines have the numbers of edits: an item says which edit
+#: has last changed a setting, and an entry after which edit a copy of the file was last used, and where.
 _COPIES = "copies"
+_COPY = re.compile(r"copies\[([^]]*)\]\[([^]]*)\]")
 _MAX_COPIES = 50
 
 
@@ -68,6 +73,8 @@ class FileSettings:
         unknown_sections: Those about which it says nothing, such as ``etcd`` in a file with ``endpoints``.
         with_defaults: Like ``digests``, and with the defaults: an earlier release may have recorded one as a value.
         signer: The public key with which its machine signs; empty if it has none.
+        location: ``MACHINE:PATH``; empty if it is in no file.
+        members: The names in etcd's member list; empty if that is unknown.
     """
 
     digests: Mapping[str, str]
@@ -75,6 +82,8 @@ class FileSettings:
     unknown_sections: tuple[str, ...] = ()
     with_defaults: Mapping[str, str] = field(default_factory=dict)
     signer: str = ""
+    location: str = ""
+    members: frozenset[str] = frozenset()
 
     def get(self, name: str) -> str:
         """Return the digest of a setting."""
@@ -86,8 +95,15 @@ class FileSettings:
         if any(self.get(parent) not in (UNSET, PRESENT) for parent in parents):
             return False
         entries = (name[: match.start() + 1] for match in re.finditer(r"\]\.", name))
-        is_unknown = _HOST_ENTRY.fullmatch(name) or is_in_sections(name, (_COPIES, _USES, *self.unknown_sections))
+        if _HOST_ENTRY.fullmatch(name):  # only the member list shows whether a host has left, or is missing
+            return name in self.digests or not self.member_entries.isdisjoint(self.digests)
+        is_unknown = self.get(name) == UNKNOWN or is_in_sections(name, (_COPIES, _USES, *self.unknown_sections))
         return not is_unknown and all(entry in self.digests for entry in entries)
+
+    @property
+    def member_entries(self) -> set[str]:
+        """The members, named as entries of ``hosts``."""
+        return {name_entry("hosts", member) for member in self.members}
 
 
 @dataclass(frozen=True)
@@ -130,27 +146,47 @@ class SettingHistory:
             and _LAST_GENERATION not in self.generations.get(name, {}).values()
         ]
 
-    def with_values(self, digests: Mapping[str, str], copy_id: str = "") -> SettingHistory:
-        """Return the history in which these values are the current ones, and are known to this copy."""
-        generations = {name: dict(values) for name, values in self.generations.items()}
-        for name, digest in digests.items():
-            if self.get_current(name) != {digest}:
-                values = generations.setdefault(name, {})
-                values[digest] = min(max(values.values(), default=0) + 1, _LAST_GENERATION)
-        copies = {name: generations.pop(name) for name in list(generations) if is_in_sections(name, [_COPIES])}
-        if retention := SettingHistory(frozenset(_format_lines(generations))).retention_digest:
-            names = [name for name in sorted(copies) if retention in copies[name]][:_MAX_COPIES]
-            names += [name_entry(_COPIES, copy_id)] if copy_id else []
-            generations |= {name: {retention: 1} for name in names}
+    def with_values(self, digests: Mapping[str, str], copy: FileSettings | None = None) -> SettingHistory:
+        """Return the history in which these values are the current ones, and this copy is known to have them all."""
+        generations = {name: dict(values) for name, values in self.generations.items() if not _COPY.fullmatch(name)}
+        changes = {name: digest for name, digest in digests.items() if self.get_current(name) != {digest}}
+        edits = (self._get_generation(name) for name in self.generations if is_in_sections(name, [_COPIES]))
+        edit = min(max(edits, default=0) + bool(changes), _LAST_GENERATION)
+        for name, digest in changes.items():
+            generations.setdefault(name, {})[digest] = min(self._get_generation(name) + 1, _LAST_GENERATION)
+            if digest != PRESENT:  # otherwise, there is no third value
+                generations[name_item(_COPIES, name)] = {PRESENT: edit}
+        copies = {used.copy_id: used for used in self.list_copies()[-_MAX_COPIES:]}
+        copies |= {copy.copy_id: UsedCopy(edit, copy.copy_id, copy.location)} if copy else {}
+        for used in copies.values():
+            name = name_entry(name_entry(_COPIES, used.copy_id), used.location)
+            generations[name if len(name) <= _MAX_NAME_CHARS else f"{name.rpartition('[')[0]}[]"] = {PRESENT: used.edit}
         lines = frozenset(_format_lines(generations))
         return SettingHistory(lines) if sum(map(len, lines)) <= _MAX_HISTORY_BYTES else self
 
-    @cached_property
-    def retention_digest(self) -> str:
-        """Stands for all current settings by which backups are deleted; empty if they have their defaults."""
-        current = {name: self.get_current(name) - {UNSET} for name in self.generations if _RETENTION.fullmatch(name)}
-        values = sorted(f"{name}={digest}" for name, digests in current.items() for digest in digests)
-        return compute_digest(" ".join(values)) if values else ""
+    def list_copies(self) -> list[UsedCopy]:
+        """Return the copies of the file that were the current one; those with the newest values are last."""
+        matches = filter(None, map(_COPY.fullmatch, self.generations))
+        return sorted(UsedCopy(self._get_generation(match[0]), *map(unquote, match.groups())) for match in matches)
+
+    def get_known_edit(self, file: FileSettings) -> int:
+        """Return the number of the last edit that a copy is known to have had; 0 if it was never used."""
+        return max((copy.edit for copy in self.list_copies() if copy.copy_id == file.copy_id), default=0)
+
+    def get_last_edit(self, name: str) -> int:
+        """Return the number of the edit that has given a setting its value; 0 if there was none."""
+        return self._get_generation(name_item(_COPIES, name))
+
+    def _get_generation(self, name: str) -> int:
+        return max(self.generations.get(name, {}).values(), default=0)
+
+
+class UsedCopy(NamedTuple):
+    """A copy of the file that has had all edits up to this one; see :class:`FileSettings`."""
+
+    edit: int
+    copy_id: str
+    location: str
 
 
 def _format_lines(generations: Mapping[str, Mapping[str, int]]) -> Iterator[str]:
@@ -199,23 +235,30 @@ class FileStatus:
         }
         if self.file.covers(ENCRYPTION) and (is_current or is_in_sections(ENCRYPTION, confirmed_sections)):
             digests |= list_key_uses(self.file.digests, self.file.signer) if ENCRYPTION in self.file.digests else {}
-        return self.history.with_values(digests, self.file.copy_id if is_current else "")
+        return self.history.with_values(digests, self.file if is_current else None)
 
 
 def compare_with_history(file: FileSettings, history: SettingHistory) -> FileStatus:
-    """Decide whether a cluster file is outdated. A value that no run has had before is an edit, and is not."""
+    """Decide whether a cluster file is outdated.
+
+    A value that no run has had before is an edit, and is not, unless it replaces an edit that this copy has missed.
+    """
     earlier, contradicted = set[str](), set[str]()
-    knows_retention = history.retention_digest in history.generations.get(name_entry(_COPIES, file.copy_id), {})
-    removals = _list_deliberate_removals(file, history)
+    known_edit, removals = history.get_known_edit(file), _list_deliberate_removals(file, history)
     for name in history.list_changes(file):
         digest, values, current = file.get(name), history.generations.get(name, {}), history.get_current(name)
+        if _HOST_ENTRY.fullmatch(name) and (name in file.digests) == (name in file.member_entries):
+            continue
         if len(current) > 1:
             contradicted.add(name)
         elif digest == UNSET and name in removals:
             continue
         elif digest == UNSET or digest in values:
             earlier.add(name)
-        elif _RETENTION.fullmatch(name) and current != {UNSET} and not knows_retention:
+        # Of a copy that was never used, it is unknown what it has had; only where backups are deleted does that count.
+        elif history.get_last_edit(name) > known_edit and (
+            (known_edit and file.signer) or (_RETENTION.fullmatch(name) and current != {UNSET})
+        ):
             contradicted.add(name)
     return FileStatus(file, history, frozenset(earlier), frozenset(contradicted))
 

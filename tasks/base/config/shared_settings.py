@@ -1,14 +1,14 @@
 """The settings that all copies of a cluster file have to agree on, each as a name and a digest of its value. Pure.
 
 A setting that has its default is left out. An entry of a section is named like ``clients[app]``, and each item of a
-list is a setting of its own, ``clients[app].prefixes#DIGEST``. A digest lets its reader test guesses, so of free
-text, such as a hook's command, it is only recorded that it is set. ``etcd.extra`` has digests, which no store gets.
+list is a setting of its own, ``clients[app].prefixes#DIGEST``. The digest of a value is too short to confirm a
+guess of it.
 """
 
 import hashlib
-from collections.abc import Iterator
+import re
+from collections.abc import Collection, Iterator
 from pathlib import Path
-from typing import Literal, get_origin
 from urllib.parse import quote
 
 from pydantic import BaseModel
@@ -17,7 +17,7 @@ from tasks.base.config.secrets import SecretRef
 from tasks.base.config.snapshots import RetentionSettings
 
 #: Keys that say how one machine reaches something, in any section. So do all paths on the worker.
-_MACHINE_KEYS = frozenset({"ssh", "connection", "release", "endpoint", "region", "style", "profile", "url"})
+_MACHINE_KEYS = frozenset({"ssh", "connection", "release", "endpoint", "region", "style", "profile"})
 #: Further settings that are not compared.
 _OWN_SETTINGS = frozenset(
     {
@@ -29,23 +29,40 @@ _OWN_SETTINGS = frozenset(
         *("etcd.version", "etcd.existing", "etcd.client_scheme", "etcd.peer_scheme"),
     }
 )
-#: The keys whose text has a fixed form, in which no secret has a place.
-_PLAIN_KEYS = frozenset(
-    {
-        *("address", "peer_address", "listen_address", "peer_listen_address", "metrics_address", "machine"),
-        *("prefix", "install_dir", "pki_dir", "config_dir", "data_dir", "bucket", "account", "container"),
-        *("schedule", "verify_schedule", "retention", "retention_time", "memory_low", "version", "storage_class"),
-        *("interval", "group_wait", "group_interval", "repeat_interval"),
-    }
-)
-_PLAIN_SETTINGS = frozenset({"etcd.user", "etcd.extra"})
-#: The digest of an entry, an item or a section that exists, and of free text.
+#: The directories in a command that runs on the worker.
+_DIRECTORIES = re.compile(r"(?<![^\s='\"<>])[\w.~$-]*/([^\s/]+/)*")
+#: The digest of an entry, an item or a section that exists, and of a client's password.
 PRESENT = "+"
+#: In place of the digest of a text that comes from this machine's environment.
+UNKNOWN = "?"
 
 
-def list_shared_settings(file: BaseModel, *, with_defaults: bool = False) -> dict[str, str]:
-    """Return the digest of each setting of a valid cluster file, by name; optionally also of the defaults."""
-    return dict(_walk_section(file, "", with_defaults))
+def list_shared_settings(
+    file: BaseModel, expanded_texts: Collection[str] = (), *, with_defaults: bool = False
+) -> dict[str, str]:
+    """Return the digest of each setting of a valid cluster file, by name; optionally also of the defaults.
+
+    Args:
+        expanded_texts: The values in which a ``${NAME}`` was replaced.
+    """
+    return {
+        name: UNKNOWN if isinstance(value, str) and value in expanded_texts else compute_value_digest(name, value)
+        for name, value in _walk_section(file, "", with_defaults)
+    }
+
+
+def compute_value_digest(name: str, value: object) -> str:
+    """Return four hex digits that stand for a setting's value; :data:`PRESENT` for a section, a list or a secret."""
+    if isinstance(value, BaseModel | dict | tuple | SecretRef):
+        return PRESENT
+    text = _DIRECTORIES.sub("", str(value)) if isinstance(value, _LocalCommand) else value
+    return compute_digest(f"{name}={text}")[:4]
+
+
+class _LocalCommand(str):
+    """A command that runs on the worker, so its paths are those of one machine."""
+
+    __slots__ = ()
 
 
 def compute_digest(text: str) -> str:
@@ -63,7 +80,7 @@ def name_item(setting: str, item: str) -> str:
     return f"{setting}#{compute_digest(item)}"
 
 
-def _walk_section(section: BaseModel, path: str, with_defaults: bool) -> Iterator[tuple[str, str]]:
+def _walk_section(section: BaseModel, path: str, with_defaults: bool) -> Iterator[tuple[str, object]]:
     fields = type(section).model_fields
     required = {key: getattr(section, key) for key, field in fields.items() if field.is_required()}
     defaults = type(section)(**required)
@@ -79,30 +96,28 @@ def _walk_section(section: BaseModel, path: str, with_defaults: bool) -> Iterato
             continue
         if value != default or key in required or overrides or (with_defaults and value is not None):
             if default is None and isinstance(value, BaseModel | dict):
-                yield name, PRESENT
-            is_plain = key in _PLAIN_KEYS or name in _PLAIN_SETTINGS or get_origin(fields[key].annotation) is Literal
-            yield from _walk_value(value, name, with_defaults, is_plain)
+                yield name, value
+            is_local_command = key == "command" and dict(section)["machine"] == "local"
+            yield from _walk_value(_LocalCommand(value) if is_local_command else value, name, with_defaults)
 
 
-def _walk_value(value: object, name: str, with_defaults: bool, is_plain: bool) -> Iterator[tuple[str, str]]:
+def _walk_value(value: object, name: str, with_defaults: bool) -> Iterator[tuple[str, object]]:
     if isinstance(value, BaseModel):
         yield from _walk_section(value, name, with_defaults)
     elif isinstance(value, dict):
         for key, entry in value.items():
-            yield from _walk_entry(entry, name_entry(name, key), with_defaults, is_plain)
+            yield from _walk_entry(entry, name_entry(name, key), with_defaults)
     elif isinstance(value, tuple):
         for item in value:
             if isinstance(item, BaseModel):
-                yield from _walk_entry(item, name_entry(name, dict(item)["name"]), with_defaults, is_plain)
+                yield from _walk_entry(item, name_entry(name, dict(item)["name"]), with_defaults)
             else:
-                yield name_item(name, str(item)), PRESENT
-    elif isinstance(value, SecretRef) or (isinstance(value, str) and not is_plain):
-        yield name, PRESENT
+                yield name_item(name, str(item)), value
     else:
-        yield name, compute_digest(f"{name}={value}")
+        yield name, value
 
 
-def _walk_entry(entry: object, name: str, with_defaults: bool, is_plain: bool) -> Iterator[tuple[str, str]]:
+def _walk_entry(entry: object, name: str, with_defaults: bool) -> Iterator[tuple[str, object]]:
     if isinstance(entry, BaseModel):
-        yield name, PRESENT
-    yield from _walk_value(entry, name, with_defaults, is_plain)
+        yield name, entry
+    yield from _walk_value(entry, name, with_defaults)

@@ -195,6 +195,7 @@ class YamlReader:
     # Whether an unquoted value at a key path is text as written (``site: no``).
     verbatim: Callable[[KeyPath], bool]
     places: KeyOffsets = field(default_factory=dict)  # filled with the offsets of every key path's key and value
+    expanded_texts: set[str] = field(default_factory=set)  # filled with the values in which a variable was replaced
     _value_count: int = 0
     _character_count: int = 0
 
@@ -314,6 +315,8 @@ class YamlReader:
             return value or ""
 
         text = _ENV_REFERENCE.sub(replace, node.value)
+        if any(not match["escaped"] for match in _ENV_REFERENCE.finditer(node.value)):
+            self.expanded_texts.add(text.strip())
         for message, hint in problems:
             self.notes.add(_node_offset(node), path, message, hint)
         return None if problems else text

@@ -1,67 +1,73 @@
-"""The access that a restore omits if the cluster file's ``clients`` are outdated. Pure.
+"""The clients that a restore gives access if the cluster file's ``clients`` are outdated. Pure.
 
-The history only takes access away. It may be older than the file, if the newest record was lost with the hosts.
+What the file and the history disagree on is granted only if the cluster's users have it, so the history supplies
+nothing. Without the hosts' part, the history may be older than the file; then the file has to have it, too.
 """
 
-from dataclasses import replace
+from collections.abc import Mapping
+from typing import NamedTuple
 
 from tasks.base.config.clients import ClientSettings
 from tasks.base.config.cluster import Cluster
-from tasks.base.config.setting_history import UNSET, FileStatus
+from tasks.base.config.setting_history import UNSET
 from tasks.base.config.shared_settings import name_entry, name_item
-from tasks.data.clients.declared_users import client_role, list_stored_clients
-from tasks.machines.etcd.users import READ, ROOT, AuthSetup
+
+_NO_CLIENT = ClientSettings.model_construct(read_only=True)
 
 
-def keep_current_clients(cluster: Cluster) -> Cluster:
-    """Return the cluster without the access that its file has, and a later one has ended.
+class CurrentClients(NamedTuple):
+    """A section ``clients``, and the names of those that keep their password, although they have no secret in it."""
 
-    If a later file has dropped ``clients``, so does the result: see :func:`omit_ended_access`.
+    clients: dict[str, ClientSettings] | None
+    kept_passwords: set[str]
+
+
+def select_current_clients(
+    cluster: Cluster, stored: Mapping[str, ClientSettings], *, is_history_complete: bool
+) -> CurrentClients:
+    """Return ``clients`` without the access that has been ended, and with that which only the current file has.
+
+    Args:
+        stored: The clients among the newest known users.
+        is_history_complete: Whether a host has its history, in which each change of the users is recorded first.
     """
-    status = cluster.file_status
-    if cluster.clients is None or not status.is_outdated_in("clients"):
-        return cluster
-    if "clients" in status.outdated:
-        return replace(cluster, clients=None)
-    clients = {
-        name: _omit_outdated_grants(client, entry, status)
-        for name, client in cluster.clients.items()
-        if (entry := name_entry("clients", name)) not in status.outdated
-    }
-    return replace(cluster, clients=clients)
+    status, declared = cluster.file_status, cluster.clients or {}
+    is_dropped = cluster.clients is not None and "clients" in status.outdated
+    if is_dropped and is_history_complete:
+        return CurrentClients(None, set())
+    needs_file = cluster.clients is not None and not is_history_complete
 
+    def grants(entry: str, name: str, *, in_file: bool, in_data: bool, is_limit: bool = False) -> bool:
+        if status.outdated.isdisjoint({entry, name}):
+            return in_file
+        in_history = (status.history.get_current(name) == {UNSET}) == is_limit
+        return in_data and (in_history or is_dropped) and (in_file or not needs_file)
 
-def _omit_outdated_grants(client: ClientSettings, entry: str, status: FileStatus) -> ClientSettings:
-    prefixes = (prefix for prefix in client.prefixes if name_item(f"{entry}.prefixes", prefix) not in status.outdated)
-    return ClientSettings.model_construct(
-        prefixes=tuple(prefixes),
-        read_only=client.read_only or f"{entry}.read_only" in status.outdated,
-        admin=client.admin and f"{entry}.admin" not in status.outdated,
-        password=None if f"{entry}.password" in status.outdated else client.password,
-    )
-
-
-def omit_ended_access(status: FileStatus, stored: AuthSetup) -> AuthSetup:
-    """If only one of this file and the current one has ``clients``: the data's users, less what that section lacks."""
-
-    def is_set(name: str) -> bool:
-        if "clients" in status.file.digests:
-            return name in status.file.digests
-        return status.history.get_current(name) != {UNSET}
-
-    users, roles = dict(stored.users), dict(stored.roles)
-    for client in list_stored_clients(stored):
-        entry, role = name_entry("clients", client), client_role(client)
-        holders = [name for name, granted in users.items() if role in granted]
-        if not is_set(entry):
-            users = {name: granted for name, granted in users.items() if name not in holders}
-            del roles[role]
+    clients, kept_passwords = dict[str, ClientSettings](), set[str]()
+    for name in {**declared, **stored}:
+        entry, own, kept = name_entry("clients", name), declared.get(name, _NO_CLIENT), stored.get(name, _NO_CLIENT)
+        if not grants(entry, entry, in_file=name in declared, in_data=name in stored):
             continue
-        if not is_set(f"{entry}.admin"):
-            users |= {name: users[name] - {ROOT} for name in holders}
-        roles[role] = frozenset(
-            permission._replace(kind=READ) if is_set(f"{entry}.read_only") else permission
-            for permission in roles[role]
-            if is_set(name_item(f"{entry}.prefixes", permission.key.decode(errors="replace")))
+        prefixes = (
+            prefix
+            for prefix in dict.fromkeys((*own.prefixes, *kept.prefixes))
+            if grants(
+                entry,
+                name_item(f"{entry}.prefixes", prefix),
+                in_file=prefix in own.prefixes,
+                in_data=prefix in kept.prefixes,
+            )
         )
-    return replace(stored, users=users, roles=roles)
+        writes = grants(
+            entry, f"{entry}.read_only", in_file=not own.read_only, in_data=not kept.read_only, is_limit=True
+        )
+        has_password = grants(entry, f"{entry}.password", in_file=own.password is not None, in_data=True)
+        if has_password and own.password is None:
+            kept_passwords.add(name)
+        clients[name] = ClientSettings.model_construct(
+            prefixes=tuple(prefixes),
+            read_only=not writes,
+            admin=grants(entry, f"{entry}.admin", in_file=own.admin, in_data=kept.admin),
+            password=own.password if has_password else None,
+        )
+    return CurrentClients(clients, kept_passwords)

@@ -6,9 +6,10 @@ check reports it. A host that joins gets its part of that, from :func:`declare_h
 Each client has a role of its own, with its permissions. A user that etcd-flows has created also has
 :data:`CREATED_ROLE`, which grants nothing: only such a user is ever removed. So etcd itself has the record of what is
 ours, and a restore keeps that record consistent with the users. A removed user leaves an empty role with its name, by
-which it is recognized if it is created again.
+which it is recognized if it is created again. Likewise, :data:`PASSWORDS_ROLE` shows which passwords a client has had.
 """
 
+import hashlib
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -27,6 +28,8 @@ from tasks.machines.pki.client import read_client_cert_name
 from tasks.machines.pki.renewal import host_cert_path
 
 CREATED_ROLE = "etcd-flows/created"
+#: No user has this role. The keys of its permissions are salted hashes of the passwords that clients have got.
+PASSWORDS_ROLE = "etcd-flows/used-passwords"
 _CLIENT_ROLE_PREFIX = "etcd-flows/client/"
 _REMOVED_ROLE_PREFIX = "etcd-flows/removed/"
 #: The common name of the certificate that kubeadm gives its API servers, which keep it when a cluster is adopted.
@@ -54,9 +57,17 @@ def client_role(client: str) -> str:
     return _CLIENT_ROLE_PREFIX + client
 
 
-def list_stored_clients(setup: AuthSetup) -> list[str]:
-    """Return the names of the clients that have a role."""
-    return [role.removeprefix(_CLIENT_ROLE_PREFIX) for role in setup.roles if role.startswith(_CLIENT_ROLE_PREFIX)]
+def list_stored_clients(setup: AuthSetup) -> dict[str, ClientSettings]:
+    """Return the clients that have their user and their role, without passwords."""
+    clients = dict[str, ClientSettings]()
+    for name, roles in setup.users.items():
+        if (permissions := setup.roles.get(client_role(name))) is not None and client_role(name) in roles:
+            clients[name] = ClientSettings.model_construct(
+                prefixes=tuple(sorted(permission.key.decode(errors="replace") for permission in permissions)),
+                read_only=any(permission.kind != READ_WRITE for permission in permissions),
+                admin=ROOT in roles,
+            )
+    return clients
 
 
 def declare_users(cluster: Cluster, facts: Mapping[str, HostFacts]) -> dict[str, DeclaredUser]:
@@ -261,7 +272,18 @@ def diff_users(
             match = match_password(name, passwords.values.get(name))
             if match != ("same" if user.read_password else "none"):
                 wrong_passwords[name] = match
+    if wrong_passwords or AuthSetup(True, users, roles) != current:  # the record alone is no reason for a change
+        for name in filter(lambda name: declared[name].client, passwords.values):
+            record = compute_password_record(cluster, name, passwords.values[name])
+            roles[PASSWORDS_ROLE] = roles.get(PASSWORDS_ROLE, frozenset()) | {record}
     return UserChanges(declared, passwords, current, AuthSetup(True, users, roles), wrong_passwords, denied_admins)
+
+
+def compute_password_record(cluster: Cluster, user: str, password: Secret) -> Permission:
+    """Return the permission of :data:`PASSWORDS_ROLE` for a password. A guess is as costly as with etcd's own hash."""
+    salt = f"etcd-flows {cluster.name} {user}".encode()
+    digest = hashlib.scrypt(password.reveal().encode(), salt=salt, n=1 << 14, r=8, p=1, dklen=6)
+    return Permission(f"{PASSWORDS_ROLE}/{digest.hex()}".encode(), b"", READ)
 
 
 def _list_users_made_by_hand(current: AuthSetup, kept_roles: set[str]) -> Iterator[tuple[str, frozenset[str]]]:

@@ -11,35 +11,29 @@ from tasks.machines.etcd.users import AuthSetup, Permission
 
 
 class StoredUsers(NamedTuple):
-    """The revision of a database's users and roles; by user, the roles, and the bcrypt hash if there is a password."""
+    """A database's users and roles, their revision, and the bcrypt hash of each user that has a password."""
 
     revision: int
-    roles: Mapping[str, frozenset[str]]
+    setup: AuthSetup
     hashes: Mapping[str, bytes]
 
 
 def read_stored_users(file: BoltFile) -> StoredUsers:
-    """Read the users; that takes only a few pages.
+    """Read the users, and the permissions of their roles; that takes only a few pages.
 
     Raises:
         SnapshotDamaged: One of those is damaged.
     """
+    status = read_auth_status(file)
     users = [parse_message(messages.User, value) for _, value in file.items(b"authUsers")]
-    return StoredUsers(
-        read_auth_status(file).revision,
-        {user.name.decode(): frozenset(role.decode() for role in user.roles) for user in users},
-        {user.name.decode(): user.password for user in users if user.password},
-    )
-
-
-def read_stored_setup(file: BoltFile) -> AuthSetup:
-    """Read the users, and the permissions of their roles; errors are those of :func:`read_stored_users`."""
     roles = [parse_message(messages.Role, value) for _, value in file.items(b"authRoles")]
     permissions = {
         role.name.decode(): frozenset(Permission(item.key, item.range_end, item.type) for item in role.permissions)
         for role in roles
     }
-    return AuthSetup(read_auth_status(file).is_enabled, read_stored_users(file).roles, permissions)
+    roles_by_user = {user.name.decode(): frozenset(role.decode() for role in user.roles) for user in users}
+    hashes = {user.name.decode(): user.password for user in users if user.password}
+    return StoredUsers(status.revision, AuthSetup(status.is_enabled, roles_by_user, permissions), hashes)
 
 
 def encode_auth_buckets(setup: AuthSetup, hashes: Mapping[str, bytes], revision: int) -> dict[bytes, list[BoltItem]]:

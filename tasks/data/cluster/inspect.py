@@ -27,6 +27,7 @@ from tasks.data.cluster.member_status import (
     may_have_quorum,
     predict_unready_members,
 )
+from tasks.data.cluster.outdated_file import check_file_once
 from tasks.data.cluster.state import ClusterState, build_cluster_state
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.machines.etcd.connect import check_password_readable
@@ -50,11 +51,12 @@ def inspect_cluster(cluster: Cluster, lost_hosts: Collection[str] = ()) -> Clust
         lost_hosts: Names of hosts that the operator has declared permanently lost.
 
     Returns:
-        The state; its cluster has the version of etcd determined, if the cluster file sets none.
+        The state; its cluster has the version of etcd determined, if the cluster file sets none. The first inspection
+        of a flow also gives it its ``file_status``.
 
     Raises:
         InputError: ``etcd.extra`` is invalid for the etcd version of the cluster.
-        Refused: Two hosts are the same machine.
+        Refused: Two hosts are the same machine, or the cluster file is too outdated for this flow.
     """
     cluster, facts, errors = gather_facts(cluster)
     state = inspect_members(cluster, facts, errors, lost_hosts=lost_hosts)
@@ -64,7 +66,7 @@ def inspect_cluster(cluster: Cluster, lost_hosts: Collection[str] = ()) -> Clust
         if not _is_electing(state):
             break
     current_run().saw_all_members_serve = len(state.serving_members) >= len(cluster.hosts)
-    return state
+    return check_file_once(state)
 
 
 def _is_electing(state: ClusterState) -> bool:

@@ -17,6 +17,7 @@ from tasks.base.config.values import PathContext
 from tasks.machines.hosts.env_file import parse_env_file
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.hosts.history_file import history_file_path
+from tasks.machines.install.binaries import with_installed_version
 from tasks.machines.install.host_steps import desired_config_files
 
 #: The variable in a member's env file or unit for each key of ``etcd``.
@@ -60,7 +61,7 @@ def list_replaced_settings(cluster: Cluster, facts: Mapping[str, HostFacts]) -> 
         if not digests:
             continue
         present, desired = _read_variables(host, facts[host.name]), dict[str, str]()
-        for file in desired_config_files(cluster, host, facts[host.name]):
+        for file in desired_config_files(with_installed_version(cluster, facts), host, facts[host.name]):
             if file.path in (host.paths.unit_file, host.paths.env_file):
                 desired |= parse_env_file(file.content.decode())
         for variable in present.keys() | desired.keys():

@@ -1,7 +1,7 @@
 """A host's copy of the history of the cluster file's settings; see :mod:`tasks.base.config.setting_history`."""
 
 import shlex
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from tasks.base.config.cluster import Cluster, Host
 from tasks.base.config.setting_history import ENCRYPTION, SettingHistory
@@ -19,6 +19,12 @@ def history_file_path(host: Host) -> str:
 def get_host_history(host: Host, facts: HostFacts) -> SettingHistory:
     """Return the history in a host's facts. Pure."""
     return _parse_history(facts.file(history_file_path(host)).text)
+
+
+def list_host_histories(cluster: Cluster, facts: Mapping[str, HostFacts]) -> list[SettingHistory]:
+    """Return the histories of those hosts that have one. Pure."""
+    histories = (get_host_history(host, facts[host.name]) for host in cluster.with_only_hosts(facts).hosts)
+    return [history for history in histories if history.generations]
 
 
 def _parse_history(text: str) -> SettingHistory:

@@ -1,35 +1,48 @@
 """Writes the users of the cluster file's ``clients`` into the data of a restore, and enables authentication there.
 
 So the members never serve with the access rules of an older snapshot, or without any. What the file leaves open, such
-as a password that can't be read here, is taken from the cluster's newest known users, never from older data. Users that
-were made by hand are the snapshot's.
+as a password that can't be read here, or was replaced, is taken from the cluster's newest known users, never from older
+data. Users that were made by hand are the snapshot's.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import cache, partial
 from typing import NamedTuple
 
+from tasks.base.config.clients import ClientSettings
+from tasks.base.config.cluster import Cluster
 from tasks.base.config.secrets import Secret
-from tasks.base.config.setting_history import FileStatus
+from tasks.base.config.setting_history import UNSET
+from tasks.base.config.shared_settings import name_entry
 from tasks.base.messages import Command, Message, Wording
-from tasks.data.clients.current_clients import keep_current_clients, omit_ended_access
-from tasks.data.clients.declared_users import UserChanges, diff_users
+from tasks.data.clients.current_clients import select_current_clients
+from tasks.data.clients.declared_users import (
+    PASSWORDS_ROLE,
+    UserChanges,
+    compute_password_record,
+    declare_users,
+    diff_users,
+    list_stored_clients,
+    read_passwords,
+)
 from tasks.data.clients.issued_certificates import read_issued_certificates
-from tasks.data.clients.stored_users import encode_auth_buckets, read_stored_setup
+from tasks.data.clients.stored_users import StoredUsers, encode_auth_buckets, read_stored_users
 from tasks.data.clients.user_steps import describe_locked_out_certificates, list_user_notes, list_user_steps
 from tasks.data.cluster.state import ClusterState
 from tasks.data.snapshots.database.bolt_file import BoltFile, BoltItem
-from tasks.machines.etcd.users import PasswordMatch
+from tasks.machines.etcd.users import AuthSetup, PasswordMatch
+from tasks.machines.hosts.history_file import list_host_histories
 from tasks.operations.restore.auth import PreviousAuth
-from tasks.operations.restore.login import has_password, hash_password
+from tasks.operations.restore.login import hash_password, matches_hash
 from tasks.operations.restore.previous_auth import read_previous_users
 from tasks.operations.restore.source import RestoreSource
 
 
 class RestoredUsers(NamedTuple):
-    """The new content of the buckets with users and roles, by name, and the notes for the plan."""
+    """The clients that get access, the new content of the buckets with users and roles, and the notes for the plan."""
 
+    clients: Mapping[str, ClientSettings] | None
     buckets: Mapping[bytes, list[BoltItem]]
     notes: tuple[Wording, ...]
 
@@ -38,65 +51,107 @@ def plan_restored_users(
     state: ClusterState, source: RestoreSource, previous_auth: PreviousAuth | None
 ) -> RestoredUsers:
     """Compare the data with ``clients``; without that section, or without a difference, no bucket is replaced."""
-    cluster, contents = keep_current_clients(state.cluster), source.contents
-    if cluster.clients is None:
-        is_outdated = "clients" in cluster.file_status.outdated
-        return _plan_unmanaged_users(cluster.file_status, source) if is_outdated else RestoredUsers({}, ())
+    cluster, is_outdated = state.cluster, state.cluster.file_status.is_outdated_in("clients")
+    if cluster.clients is None and not is_outdated:
+        return RestoredUsers(None, {}, ())
     with BoltFile(source.database.path) as file:
-        current = read_stored_setup(file)
-    state = replace(state, cluster=cluster)
-    stored_hashes = dict(contents.password_users)
+        stored = read_stored_users(file)
     read_previous = cache(partial(read_previous_users, state, source, previous_auth))
+    clients, kept_names, notes = cluster.clients, set[str](), list[Wording]()
+    if is_outdated:
+        known_clients = list_stored_clients((read_previous() or stored).setup)
+        is_complete = bool(list_host_histories(cluster, state.facts))
+        clients, kept_names = select_current_clients(cluster, known_clients, is_history_complete=is_complete)
+        if clients is None:
+            return RestoredUsers(None, {}, ())
+        notes += _describe_omitted_clients(cluster, known_clients.keys() - clients.keys())
+    cluster = replace(cluster, clients=clients)
+    # By user, why it gets the newest known password instead of its secret.
+    reasons: dict[str, Wording] = dict.fromkeys(kept_names, "only the current cluster file has its secret")
+    reasons |= dict.fromkeys(_find_replaced_passwords(cluster, stored, read_previous), "its secret has an earlier one")
 
     def match_password(user: str, password: Secret | None) -> PasswordMatch:
-        if user not in stored_hashes:
+        if user in reasons:
+            return "same" if password else "none"
+        if user not in stored.hashes:
             return "none"
-        return "same" if password and has_password(contents, user, password) else "other"
+        return "same" if password and matches_hash(password, stored.hashes[user]) else "other"
 
-    changes = diff_users(cluster, state.facts, current, match_password, lambda: read_previous().roles)
+    changes = diff_users(
+        cluster,
+        state.facts,
+        stored.setup,
+        match_password,
+        lambda: previous.setup.users if (previous := read_previous()) else {},
+    )
+    reasons |= {name: error.message for name, error in changes.passwords.errors.items()}
+    previous = read_previous() if reasons or changes.passwords.values else None
+    target, hashes = _add_passwords(source, stored, previous, changes, reasons.keys())
 
-    replaced_names = changes.wrong_passwords.keys() | changes.passwords.errors.keys()
-    hashes = {name: value for name, value in stored_hashes.items() if name not in replaced_names}
-    for name in changes.passwords.values.keys() - hashes.keys():
-        hashes[name] = hash_password(contents, name, changes.passwords.values[name])
-    for name in changes.passwords.errors:
-        if previous_hash := read_previous().hashes.get(name):
-            hashes[name] = previous_hash
-
-    notes = [*_list_changes(state, changes), *_list_unread_passwords(changes, hashes), *list_user_notes(changes)]
+    notes += (*_list_changes(cluster, changes), *list_user_notes(changes))
+    notes += (_describe_kept_password(name, reasons[name], is_known=name in hashes) for name in sorted(reasons))
     if previous_auth and not previous_auth.status.is_enabled:  # until now, every certificate had access
         certificates = read_issued_certificates(cluster, source.others.unread_stores)
         notes += describe_locked_out_certificates(cluster, changes, certificates)
-    if changes.is_empty and hashes == stored_hashes:
-        return RestoredUsers({}, tuple(notes))
-    return RestoredUsers(encode_auth_buckets(changes.target, hashes, max(contents.auth_revision, 1) + 1), tuple(notes))
+    is_unchanged = (target, hashes) == (stored.setup, stored.hashes)
+    buckets = {} if is_unchanged else encode_auth_buckets(target, hashes, max(stored.revision, 1) + 1)
+    return RestoredUsers(clients, buckets, tuple(notes))
 
 
-def _plan_unmanaged_users(status: FileStatus, source: RestoreSource) -> RestoredUsers:
-    """It is unknown whether the users are managed, so the restore only takes ended access away."""
-    with BoltFile(source.database.path) as file:
-        stored = read_stored_setup(file)
-    target, contents = omit_ended_access(status, stored), source.contents
-    state = "on, with its passwords" if stored.is_enabled else "OFF"
-    note = f"the copies of the cluster file disagree on `clients`, so authentication stays as in this data: {state}"
-    if target == stored:
-        return RestoredUsers({}, (note,))
-    buckets = encode_auth_buckets(target, dict(contents.password_users), max(contents.auth_revision, 1) + 1)
-    return RestoredUsers(buckets, (note, "the restore will remove the access that `clients` no longer has"))
+def _add_passwords(
+    source: RestoreSource,
+    stored: StoredUsers,
+    previous: StoredUsers | None,
+    changes: UserChanges,
+    kept_names: Collection[str],
+) -> tuple[AuthSetup, dict[str, bytes]]:
+    """The restored users, with the record of all passwords that they have had, and the hashes of their present ones."""
+    target, changed_names = changes.target, {*changes.wrong_passwords, *kept_names}
+    hashes = {name: value for name, value in stored.hashes.items() if name not in changed_names}
+    for name in changes.passwords.values.keys() - {*hashes, *kept_names}:
+        hashes[name] = hash_password(source.contents, name, changes.passwords.values[name])
+    if previous:
+        hashes |= {name: previous.hashes[name] for name in kept_names if name in previous.hashes}
+        if records := previous.setup.roles.get(PASSWORDS_ROLE):
+            records |= target.roles.get(PASSWORDS_ROLE, frozenset())
+            target = replace(target, roles={**target.roles, PASSWORDS_ROLE: records})
+    return target, hashes
 
 
-def _list_changes(state: ClusterState, changes: UserChanges) -> Iterator[str]:
+def _find_replaced_passwords(
+    cluster: Cluster, stored: StoredUsers, read_previous: Callable[[], StoredUsers | None]
+) -> set[str]:
+    """The clients whose secret has a password that they have had before their newest known one."""
+    declared = {name: user for name, user in declare_users(cluster, {}).items() if user.client}
+    names = set[str]()
+    for name, password in read_passwords(declared).values.items():
+        newest = read_previous() or stored
+        if name in newest.hashes and not matches_hash(password, newest.hashes[name]):
+            is_recorded = compute_password_record(cluster, name, password) in newest.setup.roles.get(PASSWORDS_ROLE, ())
+            if is_recorded or matches_hash(password, stored.hashes.get(name, b"")):
+                names.add(name)
+    return names
+
+
+def _describe_omitted_clients(cluster: Cluster, names: Iterable[str]) -> Iterator[str]:
+    for name in sorted(names):
+        if cluster.file_status.history.get_current(name_entry("clients", name)) != {UNSET}:
+            yield f"{name} LOSES ACCESS: no host is left to show whether it was added after this file, or removed by it"
+
+
+def _list_changes(cluster: Cluster, changes: UserChanges) -> Iterator[str]:
     if changes.enables_auth:
         yield "authentication is off in this data, and the restore enables it: only those in `clients` will have access"
     else:
-        yield from (f"the restore will {step.summary}" for step in list_user_steps(state.cluster, changes))
+        yield from (f"the restore will {step.summary}" for step in list_user_steps(cluster, changes))
 
 
-def _list_unread_passwords(changes: UserChanges, hashes: Mapping[str, bytes]) -> Iterator[Wording]:
-    for name, error in changes.passwords.errors.items():
-        if name in hashes:
-            result = "keeps the newest password that the cluster is known to have had"
-        else:
-            result = "is LOCKED: it gets no password"
-        repair = Message("To set it after the restore, run: ", Command("bootstrap-cluster"))
-        yield Message(f"{name} {result}, since ", error.message, ". ", repair)
+def _describe_kept_password(name: str, reason: Wording, *, is_known: bool) -> Message:
+    result = (
+        "keeps the newest password that the cluster is known to have had"
+        if is_known
+        else "is LOCKED: it gets no password"
+    )
+    return Message(
+        f"{name} {result}, since ", reason, ". To set it after the restore, run: ", Command("bootstrap-cluster")
+    )

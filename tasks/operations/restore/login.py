@@ -77,7 +77,11 @@ def hash_password(contents: DatabaseContents, user: str, password: Secret) -> by
 
 def has_password(contents: DatabaseContents, user: str, password: Secret) -> bool:
     """Whether a user of this data has this password."""
-    password_hash = dict(contents.password_users).get(user, b"")
+    return matches_hash(password, dict(contents.password_users).get(user, b""))
+
+
+def matches_hash(password: Secret, password_hash: bytes) -> bool:
+    """Whether a hash, as etcd stores it, is that of this password."""
     try:
         return bcrypt.checkpw(password.reveal().encode()[:MAX_PASSWORD_BYTES], password_hash)
     except ValueError:  # the user has no password

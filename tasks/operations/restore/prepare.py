@@ -15,7 +15,6 @@ from tasks.base.local.scratch import translate_write_errors
 from tasks.base.output.progress import report_if_slow, report_phase
 from tasks.base.overrides import Override
 from tasks.base.run import task
-from tasks.data.clients.current_clients import keep_current_clients
 from tasks.data.cluster.fencing import members_outside_cluster_file
 from tasks.data.cluster.inspect import refresh_state
 from tasks.data.cluster.member_status import get_current_statuses, hosts_with_running_member
@@ -103,17 +102,19 @@ def prepare_restore(state: ClusterState, source: RestoreSource, request: Restore
         SnapshotError: There is not enough disk space on the worker.
     """
     release = release_for_snapshot(state.cluster.release, source.original.version)
-    cluster = keep_current_clients(resolve_etcd_version(state.cluster, state.facts, release.version))
+    cluster = resolve_etcd_version(state.cluster, state.facts, release.version)
     state = replace(state, cluster=replace(cluster, restore=select_hooks(cluster, request)))
     check_source_allowed(state, source, request)
     previous_auth = None if request.clone else find_previous_auth(state, source)
+    users = plan_restored_users(state, source, previous_auth)
+    cluster = replace(cluster, clients=users.clients)
+    state = replace(state, cluster=replace(state.cluster, clients=users.clients))
     if cluster.clients is None:  # otherwise, the restore enables authentication in any data
         check_auth_stays_enabled(previous_auth, source, request.accept, request.choice.option)
 
     loss = Loss() if request.clone else _compare_source(state, source, request)
     members = _select_members(state, request)
     names = [host.name for host in members.hosts if host.name not in state.lost_hosts]  # its user may have been deleted
-    users = plan_restored_users(state, source, previous_auth)
     planned_at = request.approval_asked_at or time.time()
     revoked_ttl = choose_revoked_ttl(request.leases, source, state.facts.values(), planned_at)
     edits = plan_database_changes(source.contents, revoked_ttl, names, login=cluster.client_login)

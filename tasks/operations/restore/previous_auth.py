@@ -48,8 +48,10 @@ def find_serving_auth(state: ClusterState) -> PreviousAuth | None:
     return select_newest_auth(reported, None)
 
 
-def read_previous_users(state: ClusterState, source: RestoreSource, previous: PreviousAuth | None) -> StoredUsers:
-    """Return the users as of the newest known status; none if no readable copy is as new as that."""
+def read_previous_users(
+    state: ClusterState, source: RestoreSource, previous: PreviousAuth | None
+) -> StoredUsers | None:
+    """Return the users as of the newest known status; None if no readable copy is as new as that."""
 
     def list_copies(timeline: int) -> Iterator[StoredUsers | None]:
         if source.timeline == timeline:
@@ -67,7 +69,7 @@ def read_previous_users(state: ClusterState, source: RestoreSource, previous: Pr
         for users in list_copies(previous.timeline):
             if users and users.revision >= previous.status.revision:
                 return users
-    return StoredUsers(0, {}, {})
+    return None
 
 
 def _read_data_dirs(state: ClusterState, source: RestoreSource) -> list[PreviousAuth]:

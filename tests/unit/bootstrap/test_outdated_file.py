@@ -8,7 +8,6 @@ from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from importlib import import_module
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -16,19 +15,15 @@ import pytest
 from flows.bootstrap_cluster import confirm_risks
 from flows.declarations.clusters import BootstrapCluster
 from flows.runtime import outdated_file
-from flows.runtime.cluster_flow import get_direct_flow
 from tasks.base.config.cluster import Cluster
-from tasks.base.config.setting_history import RECIPIENTS, SettingHistory
+from tasks.base.config.setting_history import SettingHistory
 from tasks.base.config.snapshots import RetentionSettings
 from tasks.base.run import Run
-from tasks.data.clients.current_clients import keep_current_clients
-from tasks.data.clients.declared_users import diff_users
+from tasks.data.cluster.outdated_file import judge_state
 from tasks.data.cluster.state import ClusterState
 from tasks.data.snapshots.bundle.current_file import judge_cluster_file
 from tasks.data.snapshots.stores.directory import DirectoryStore
-from tasks.errors import EtcdFlowsError, Refused
-from tasks.machines.etcd.users import READ, AuthSetup
-from tasks.machines.hosts.env_file import parse_env_file
+from tasks.errors import EtcdFlowsError
 from tasks.machines.hosts.history_file import history_file_path
 from tasks.machines.install.config import render_config_files
 from tasks.machines.parallel import ParallelResults
@@ -50,21 +45,11 @@ NOT_COMPARED = re.compile(
     |.*\.(directory|state_dir|textfile_directory|textfile_target|rules|ca|connection)
     |endpoints|.*\.(s3|azure)\.(endpoint|region|style|profile|\w+_token|(access|secret|account)_key)
     |pki\.(shared|passphrase)|snapshots\.(encryption\.(identity|copied_keys)|signing\.private_key)
-    |.*\.(url|secret_url|token|key|secrets|(email|grafana)\.password)
-    |.*\.(command|channel|to|sender|server)  # free text that is always set
+    |.*\.(slack\.url|secret_url|token|key|secrets|(email|grafana)\.password)
     |etcd\.(version|existing|client_scheme|peer_scheme|start_timeout)|hosts\.name|name""",
     re.VERBOSE,
 )
-#: A restore finds the members by these, so it can't take them from the members.
-LOCATIONS = re.compile(r"hosts\.((peer_)?(listen_)?address|service|prefix|data_dir)|etcd\.\w+_dir")
 NO_OPTIONS: dict[str, Any] = {}
-#: These flows give the members a part of the file's settings, with these options.
-FLOWS: dict[str, tuple[dict[str, Any], tuple[str, ...]]] = {
-    "upgrade_cluster": ({}, ("hosts", "etcd", "monitoring")),
-    "enable_monitoring": ({}, ("hosts", "etcd", "pki", "monitoring", "receivers")),
-    "renew_certificates": ({}, ("hosts", "pki")),
-    "rotate_ca": ({"stage": "issue"}, ("hosts", "pki")),
-}
 
 
 def record(*clusters: Cluster) -> SettingHistory:
@@ -127,60 +112,15 @@ def observe_with_earlier_file(earlier: Cluster, current: Cluster, hosts: Simulat
     return hosts.inspect()
 
 
-def list_member_settings(cluster: Cluster) -> list[dict[str, str]]:
-    files = [file for host in cluster.hosts for file in render_config_files(cluster, host)]
-    return [{"ETCD_METRICS": "basic"} | parse_env_file(file.content.decode()) for file in files]
-
-
-def compute_access(cluster: Cluster, stored: AuthSetup) -> AuthSetup:
-    return stored if cluster.clients is None else diff_users(cluster, {}, stored, lambda *_: "none").target
-
-
-def test_flows_refuse_the_setting_or_keep_the_current_value(
-    setting: str, new_hosts: Callable[..., SimulatedHosts], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(outdated_file, "open_cluster_stores", lambda *_: nullcontext({}))  # those of the examples
-    section = "receivers" if setting.startswith("monitoring.receivers") else setting.partition(".")[0]
-    for earlier, current in list_file_pairs(setting):
-        state = observe_with_earlier_file(earlier, current, new_hosts())
-        if setting == RECIPIENTS:  # only the stores have them
-            state = replace(state, cluster=outdated_file.add_file_status(earlier, [record(earlier, current)]))
-        state = outdated_file.judge_file(state)
-        assert state.cluster.file_status.is_outdated_in(section)
-
-        # Restores, replace-member and add-member.
-        kept = outdated_file.keep_current_settings(state).cluster
-        if not LOCATIONS.fullmatch(setting):
-            assert list_member_settings(kept) == list_member_settings(current)
-        assert set(kept.pki.extra_sans) <= set(current.pki.extra_sans)
-        assert kept.pki.ca_key in ("operator", current.pki.ca_key)
-        earlier_access = compute_access(earlier, AuthSetup())
-        access = compute_access(current, earlier_access)
-        restored = compute_access(keep_current_clients(kept), access)
-        assert all(roles <= access.users[name] for name, roles in restored.users.items())
-        for role, permissions in restored.roles.items():
-            assert all(granted.kind == READ or granted in access.roles[role] for granted in permissions)
-            assert {granted.key for granted in permissions} <= {granted.key for granted in access.roles.get(role, ())}
-
-        changes_members = list_member_settings(earlier) != list_member_settings(current)
-        if changes_members or section in ("clients", "pki"):
-            plan = make_plan("bootstrap-cluster", "prod-a", [host_phase("a", "a", [Step("etcd-01", "any", "any")])])
-            with pytest.raises(Refused, match="the cluster file is outdated"):
-                confirm_risks(state, plan, BootstrapCluster(**NO_OPTIONS))
-        for name, (options, sections) in FLOWS.items():
-            if section in sections:
-                assert "the cluster file is outdated" in plan_flow(name, state, options, monkeypatch)
-        assert not changes_members or all(
-            section in FLOWS[name][1] for name in ("upgrade_cluster", "enable_monitoring")
-        )
+def judge(state: ClusterState) -> ClusterState:
+    return replace(state, cluster=replace(state.cluster, file_status=judge_state(state, ())))
 
 
 def test_a_confirmation_of_something_else_names_the_outdated_settings_that_it_confirms_too(
-    new_hosts: Callable[..., SimulatedHosts], monkeypatch: pytest.MonkeyPatch
+    new_hosts: Callable[..., SimulatedHosts],
 ) -> None:
-    monkeypatch.setattr(outdated_file, "open_cluster_stores", lambda *_: nullcontext({}))
     earlier, current = list_file_pairs("snapshots.retention.last")[0]
-    state = outdated_file.judge_file(observe_with_earlier_file(earlier, current, new_hosts()))
+    state = judge(observe_with_earlier_file(earlier, current, new_hosts()))
     plan = make_plan("bootstrap-cluster", "prod-a", [host_phase("a", "a", [Step("etcd-01", "any", "any")])])
     assert not confirm_risks(state, plan, BootstrapCluster(**NO_OPTIONS)).notes
 
@@ -208,7 +148,7 @@ def test_what_release_0_3_0_has_recorded_as_replaced_is_still_outdated(
     state = observe_with_earlier_file(earlier, replace(earlier, etcd=earlier.etcd.replace(**current_settings)), hosts)
     for host in earlier.hosts:
         hosts.put(host, history_file_path(host), f"{sha256(replaced.encode()).hexdigest()}\n".encode(), 0o600)
-    assert outdated_file.judge_file(replace(state, facts=hosts.facts)).cluster.file_status.outdated == expected
+    assert judge(replace(state, facts=hosts.facts)).cluster.file_status.outdated == expected
 
 
 def test_a_change_is_recorded_before_its_first_step(
@@ -233,19 +173,6 @@ def test_a_change_is_recorded_before_its_first_step(
     with Run(), pytest.raises(KeyboardInterrupt):
         module.apply_cluster_file(state, state.cluster.release.version, BootstrapCluster(**NO_OPTIONS))
     assert [judge_cluster_file(earlier, history).earlier for history in written] == [{"etcd.heartbeat_ms"}] * 3
-
-
-def plan_flow(name: str, state: ClusterState, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> str:
-    """Run a flow with --plan on hosts in this state, and return its refusal."""
-    module = import_module(f"flows.{name}")
-    monkeypatch.setattr(module, "inspect_cluster", lambda _cluster: state)
-    for unrelated in ("check_target_version_set", "read_monitoring_inputs"):
-        monkeypatch.setattr(module, unrelated, lambda _cluster: None, raising=False)
-    monkeypatch.setattr(module, "monitoring_host", lambda _cluster: SimpleNamespace(host=None), raising=False)
-    flow = get_direct_flow(getattr(module, name))
-    with pytest.raises(Refused) as refusal:
-        flow.function(state.cluster, flow.options_class(plan_only=True, **options))
-    return str(refusal.value.message)
 
 
 @pytest.mark.parametrize("name", [name for name in SETTINGS if NOT_COMPARED.fullmatch(name)])

@@ -1,13 +1,15 @@
 """Who has access after a restore with ``clients``, and what its plan says about that."""
 
+import tempfile
 from dataclasses import replace
 from pathlib import Path
 
+import bcrypt
 import pytest
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.setting_history import SettingHistory
-from tasks.data.clients.declared_users import diff_users
+from tasks.data.clients.declared_users import diff_users, list_stored_clients
 from tasks.data.clients.stored_users import StoredUsers, encode_auth_buckets, read_stored_users
 from tasks.data.cluster.state import build_cluster_state
 from tasks.data.snapshots.bundle.current_file import judge_cluster_file
@@ -15,11 +17,14 @@ from tasks.data.snapshots.database.bolt_file import BoltFile, create_empty_bolt_
 from tasks.data.snapshots.database.contents import DatabaseEdits, edit_database, read_database_contents
 from tasks.machines.etcd.members import UNUSED_AUTH, AuthStatus
 from tasks.machines.etcd.users import AuthSetup
+from tasks.machines.hosts.facts import FileFact
+from tasks.machines.hosts.history_file import history_file_path
 from tasks.operations.restore import prepare
 from tasks.operations.restore.auth import PreviousAuth
 from tasks.operations.restore.declared_users import plan_restored_users
 from tasks.operations.restore.model import RestoreRequest, SnapshotChoice
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text
+from tests.support.hosts.simulation import bare_host_facts
 from tests.support.restore.sources import make_source
 from tests.support.snapshots.etcd_tools import create_empty_database
 
@@ -38,17 +43,29 @@ def test_a_restore_that_closes_an_open_cluster_names_who_loses_access(
 
 CLIENTS = "clients: {app: {admin: true, password: 'env:UNSET_PASSWORD'}, kube-apiserver: {admin: true}}\n"
 REVISION, TIMELINE = 9, 20261101000000
+NEWEST = PreviousAuth(AuthStatus(True, REVISION), "member", "etcd-01", TIMELINE)
 
 
 def restore_users(
-    earlier: Cluster, cluster: Cluster, previous: PreviousAuth | None, scratch: Path
+    earlier: Cluster, cluster: Cluster, previous: PreviousAuth | None, scratch: Path, *, has_hosts: bool = False
 ) -> tuple[StoredUsers, str]:
     """Restore the users of an earlier file, where no other copy is left; return the result, and the notes."""
-    path = create_empty_database(scratch / "snapshot.db")
     setup = diff_users(earlier, {}, AuthSetup(), lambda *_: "none").target
-    edit_database(path, DatabaseEdits(buckets=encode_auth_buckets(setup, {"app": b"hash"}, REVISION)))
+    return restore_data(StoredUsers(REVISION, setup, {"app": b"hash"}), cluster, previous, scratch, has_hosts=has_hosts)
+
+
+def restore_data(
+    data: StoredUsers, cluster: Cluster, previous: PreviousAuth | None, scratch: Path, *, has_hosts: bool = False
+) -> tuple[StoredUsers, str]:
+    """With ``has_hosts``, they have the history, and no data."""
+    path = create_empty_database(Path(tempfile.mkdtemp(dir=scratch)) / "snapshot.db")
+    edit_database(path, DatabaseEdits(buckets=encode_auth_buckets(data.setup, data.hashes, data.revision)))
     source = make_source(path=path, contents=read_database_contents(path), timeline=TIMELINE)
-    users = plan_restored_users(build_cluster_state(cluster, {}, {}, {}, (), ()), source, previous)
+    facts = {host.name: bare_host_facts(cluster, host) for host in cluster.hosts if has_hosts}
+    for host in cluster.with_only_hosts(facts).hosts:
+        content, name = "\n".join(cluster.file_status.history.lines).encode(), history_file_path(host)
+        facts[host.name].files[name] = FileFact(name, "file", content=content)
+    users = plan_restored_users(build_cluster_state(cluster, facts, {}, {}, (), ()), source, previous)
     edit_database(path, DatabaseEdits(buckets=users.buckets))
     with BoltFile(path) as file:
         return read_stored_users(file), "\n".join(map(str, users.notes))
@@ -71,8 +88,8 @@ def test_access_that_the_file_does_not_show_is_restored_only_from_the_newest_use
     earlier = replace(cluster, hosts=(*cluster.hosts, replace(cluster.hosts[0], name="gone")))
     users, notes = restore_users(earlier, cluster, previous, tmp_path)
     assert (users.hashes, "app is LOCKED" in notes) == ({"app": b"hash"} if is_newest else {}, not is_newest)
-    assert ("gone-kube-apiserver-etcd-client" in users.roles) == is_newest
-    assert ("gone-etcdctl" in users.roles, "remove the user gone-etcdctl" in notes) == (False, True)
+    assert ("gone-kube-apiserver-etcd-client" in users.setup.users) == is_newest
+    assert ("gone-etcdctl" in users.setup.users, "remove the user gone-etcdctl" in notes) == (False, True)
 
 
 def use_files(*texts: str) -> tuple[list[Cluster], Cluster]:
@@ -93,20 +110,53 @@ def test_a_history_that_is_older_than_the_file_revives_no_access(
         "clients: {app: {prefixes: [/app], password: 'env:NEW'}, new: {admin: true}}",
     )
     users, notes = restore_users(earlier, cluster, None, tmp_path)
-    assert {"app", "guest", "new"} & users.roles.keys() == {"app", "new"}
-    assert "root" not in users.roles["app"]
-    assert (users.hashes["app"] != b"hash", "LOCKED" in notes) == (True, False)
+    assert {"app", "guest", "new"} & users.setup.users.keys() == {"app", "new"}
+    assert "root" not in users.setup.users["app"]
+    assert (users.hashes["app"] != b"hash", "LOCKED" in notes, "guest LOSES ACCESS" in notes) == (True, False, True)
 
 
-def test_a_copy_with_clients_that_were_dropped_since_only_takes_access_away(tmp_path: Path) -> None:
-    text = "clients: {app: {admin: true, password: 'env:UNSET_PASSWORD'}}"
-    used, outdated = use_files(text.replace("{app", "{guest: {admin: true}, app"), "", text)
-    users, _ = restore_users(used[0], outdated, None, tmp_path)
-    assert (users.hashes, "root" in users.roles["app"], "guest" in users.roles) == ({"app": b"hash"}, True, False)
+def test_the_hosts_show_which_access_only_the_current_file_has_and_it_stays(tmp_path: Path) -> None:
+    text = "clients: {guest: {admin: true}, web: {prefixes: [/a, /old], read_only: true}}"
+    current_text = "clients: {app: {admin: true, password: 'env:UNSET_PASSWORD'}, web: {prefixes: [/a, /new]}}"
+    (earlier, current), outdated = use_files(text, current_text, text)
+    users, _ = restore_users(current, outdated, NEWEST, tmp_path, has_hosts=True)
+    assert users.setup == diff_users(current, {}, AuthSetup(), lambda *_: "none").target
+    assert users.hashes == {"app": b"hash"}
 
-    path = create_empty_database(tmp_path / "open.db")
-    source = make_source(path=path, contents=read_database_contents(path))
-    assert not plan_restored_users(build_cluster_state(outdated, {}, {}, {}, (), ()), source, None).buckets
+    users, _ = restore_users(earlier, outdated, None, tmp_path, has_hosts=True)  # the history supplies nothing
+    assert {name: client.prefixes for name, client in list_stored_clients(users.setup).items()} == {"web": ("/a",)}
+
+
+@pytest.mark.parametrize(("secret", "result"), [("first", "second"), ("second", "second"), ("third", "third")])
+def test_a_replaced_password_does_not_return_whatever_its_reference_is(
+    secret: str, result: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster, setup = load_cluster_text(MINIMAL + CLIENTS.replace("UNSET_", "")), AuthSetup()
+    for password in ("first", "second"):
+        monkeypatch.setenv("PASSWORD", password)
+        setup = diff_users(cluster, {}, setup, lambda *_: "other").target
+    assert "first" not in str(setup)
+    data = StoredUsers(REVISION, setup, {"app": bcrypt.hashpw(b"second", bcrypt.gensalt(4))})
+
+    monkeypatch.setenv("OTHER_NAME", secret)
+    cluster = load_cluster_text(MINIMAL + CLIENTS.replace("UNSET_PASSWORD", "OTHER_NAME"))
+    users, notes = restore_data(data, cluster, NEWEST, tmp_path)
+    assert bcrypt.checkpw(result.encode(), users.hashes["app"])
+    assert ("its secret has an earlier one" in notes) == (secret == "first")
+    users, notes = restore_data(data, cluster, None, tmp_path)
+    assert ("app" not in users.hashes) == ("app is LOCKED" in notes) == (secret == "first")
+
+
+@pytest.mark.parametrize("has_hosts", [True, False])
+def test_only_hosts_can_show_that_clients_were_dropped_and_authentication_may_stay_off(
+    has_hosts: bool, tmp_path: Path
+) -> None:
+    text = "clients: {app: {admin: true}, guest: {admin: true}}"
+    _, outdated = use_files(text, "", text)
+    without_guest = load_cluster_text(MINIMAL + "clients: {app: {admin: true}}")
+    setup = replace(diff_users(without_guest, {}, AuthSetup(), lambda *_: "none").target, is_enabled=False)
+    users, _ = restore_data(StoredUsers(REVISION, setup, {}), outdated, None, tmp_path, has_hosts=has_hosts)
+    assert (users.setup.is_enabled, list(list_stored_clients(users.setup))) == (not has_hosts, ["app"])
 
 
 def test_a_file_from_before_clients_revives_no_removed_client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -121,4 +171,4 @@ def test_a_file_from_before_clients_revives_no_removed_client(tmp_path: Path, mo
     request = RestoreRequest(SnapshotChoice(file=str(path)), (), creates_cluster=True, clone=True)
     restore = prepare.prepare_restore(build_cluster_state(outdated, {}, {}, {}, (), ()), source, request, tmp_path)
     with BoltFile(restore.excerpt) as file:
-        assert {"app", "guest"} & read_stored_users(file).roles.keys() == {"app"}
+        assert {"app", "guest"} & read_stored_users(file).setup.users.keys() == {"app"}

@@ -42,12 +42,14 @@ def back_up(cluster: Cluster, directory: Path, hour: int = 0) -> Manifest:
     "text",
     [
         "etcd: {extra: {ETCD_AUTH_TOKEN: SECRET}}",
-        "restore: {before_stop: [{name: stop, command: 'login SECRET'}]}",
-        "maintenance: {before_restart: 'login SECRET', after_restart: 'login SECRET'}",
-        "receivers: [{name: chat, webhook: {url: 'https://example.com/SECRET'}}]",
+        "restore: {before_stop: [{name: stop, command: 'login ${A:-SECRET}'}]}",
+        "maintenance: {before_restart: 'login ${A:-SECRET}', after_restart: 'login ${A:-SECRET}'}",
+        "receivers: [{name: chat, webhook: {url: 'https://example.com/${A:-SECRET}'}}]",
     ],
 )
-def test_a_manifest_does_not_depend_on_text_that_may_be_a_secret(text: str, tmp_path: Path) -> None:
+def test_a_manifest_does_not_depend_on_extra_settings_or_on_text_from_the_environment(
+    text: str, tmp_path: Path
+) -> None:
     first, second = (back_up(load_file(text.replace("SECRET", word)), tmp_path / word) for word in ("one", "two"))
     assert first.setting_history == second.setting_history != ()
 

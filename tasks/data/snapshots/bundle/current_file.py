@@ -4,9 +4,13 @@ The signed manifest of each snapshot has the whole history of the settings, so t
 loses nothing of it. The comparison itself is in :mod:`tasks.base.config.setting_history`.
 """
 
+import re
+import shlex
+import socket
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import NamedTuple
 
@@ -16,6 +20,7 @@ from tasks.base.config.setting_history import (
     MEMBER_SECTIONS,
     PLAIN_DATA,
     RECIPIENTS,
+    RESTART_HOOKS,
     UNSET,
     FileSettings,
     FileStatus,
@@ -43,6 +48,8 @@ from tasks.errors import EtcdFlowsError, ManifestError, StoreCorrupt, StoreMissi
 
 #: Maximum number of the newest manifests that are read to find one with a history.
 _MAX_MANIFEST_READS = 4
+#: Someone who has left may have written a location, and scp may pass its path to a shell.
+_PLAIN_LOCATION = re.compile(r"(\w[\w.-]*):(/[\w ./@+-]+)")
 
 
 class SignedManifest(NamedTuple):
@@ -52,17 +59,21 @@ class SignedManifest(NamedTuple):
     signer: str
 
 
-def judge_cluster_file(cluster: Cluster, *histories: SettingHistory) -> FileStatus:
-    """Compare the cluster file with these histories, and with what the run has read before."""
+def judge_cluster_file(cluster: Cluster, *histories: SettingHistory, members: Iterable[str] = ()) -> FileStatus:
+    """Compare the cluster file with these histories and members' names, and with what the run has read before."""
     history = cluster.file_status.history
     for other_history in histories:
         history |= other_history
-    return compare_with_history(_read_file_settings(cluster), history)
+    file = replace(_read_file_settings(cluster), members=frozenset(members) or cluster.file_status.file.members)
+    return compare_with_history(file, history)
 
 
-def judge_by_catalogs(cluster: Cluster, catalogs: Iterable[Catalog], *histories: SettingHistory) -> FileStatus:
-    """Like :func:`judge_cluster_file`, also with the histories in catalogs."""
-    return judge_cluster_file(cluster, *histories, *(extract_history(catalog.entries) for catalog in catalogs))
+def judge_by_catalogs(cluster: Cluster, catalogs: Collection[Catalog]) -> FileStatus:
+    """Like :func:`judge_cluster_file`, with the histories in catalogs, and the members of their newest backup."""
+    manifests = [entry.manifest for catalog in catalogs for entry in catalog.entries if _is_in_order(entry.manifest)]
+    newest = max(manifests, key=lambda manifest: manifest.id, default=None)
+    members = cluster.file_status.file.members or [member.name for member in (newest.members if newest else ())]
+    return judge_cluster_file(cluster, *(extract_history(catalog.entries) for catalog in catalogs), members=members)
 
 
 def _read_file_settings(cluster: Cluster) -> FileSettings:
@@ -70,7 +81,7 @@ def _read_file_settings(cluster: Cluster) -> FileSettings:
     if cluster.is_externally_managed:
         unknown_sections += ["etcd", "pki", "clients"]
     if not cluster.hosts:
-        unknown_sections += ["restore", "maintenance.before_restart", "maintenance.after_restart"]
+        unknown_sections += ["restore", *RESTART_HOOKS]
     try:
         digests |= _list_encryption_settings(load_recipients(cluster.snapshots))
     except EtcdFlowsError:  # they follow from an identity that this machine lacks
@@ -79,7 +90,8 @@ def _read_file_settings(cluster: Cluster) -> FileSettings:
         signer = format_public_key(key) if (key := load_signing_key(cluster)) else ""
     # Without the directory: the service gets the file and the signing key, but keeps them elsewhere.
     copy_id = compute_digest(f"{signer} {cluster.source.name if cluster.source else ''}")
-    return FileSettings(digests, copy_id, tuple(unknown_sections), cluster.settings_with_defaults, signer)
+    location = f"{socket.gethostname()}:{cluster.source.absolute()}" if cluster.source else ""
+    return FileSettings(digests, copy_id, tuple(unknown_sections), cluster.settings_with_defaults, signer, location)
 
 
 def _list_encryption_settings(recipients: Collection[str]) -> dict[str, str]:
@@ -187,7 +199,7 @@ def advise_on_outdated_file(cluster: Cluster, status: FileStatus, catalogs: Sequ
         bundle = Command("snapshots bundle", "current", "--snapshot", snapshot_id, cluster=cluster)
         way = Message("get the current cluster file with ", bundle.in_backticks)
     else:
-        way = Message("get the current cluster file, from Git or from the machine that has used it")
+        way = Message(_advise_on_other_copy(status))
     confirmation = Command("bootstrap-cluster", "--confirm", cluster.name, cluster=cluster)
     is_about_members = status.is_outdated_in(*MEMBER_SECTIONS) and cluster.supports("setup")
     if cluster.snapshots.stores and (not is_about_members or status.is_outdated_in(ENCRYPTION)):
@@ -196,6 +208,19 @@ def advise_on_outdated_file(cluster: Cluster, status: FileStatus, catalogs: Sequ
             words += ["--accept", Override.RETIRED_KEY]
         confirmation = Command("snapshot-backup", *words, cluster=cluster)
     return Message(way, "; only if this file is right, confirm that: ", confirmation)
+
+
+def _advise_on_other_copy(status: FileStatus) -> str:
+    """Where no bundle has the current file: the command that fetches it from where it was last used."""
+    copies = status.history.list_copies()
+    locations = [copy.location for copy in copies if copy.edit == copies[-1].edit]
+    for location in locations:
+        if location != status.file.location and (match := _PLAIN_LOCATION.fullmatch(location)):
+            words = ["cp", match[2]] if match[1] == socket.gethostname() else ["scp", location]
+            return f"get the current cluster file with `{shlex.join([*words, 'current.yaml'])}`, and review it"
+    if status.file.location in locations:
+        return "this file had the current values when it was last used, so undo that change"
+    return "get the current cluster file, from Git or from the machine that has used it"
 
 
 def _find_bundle_with_current_file(status: FileStatus, catalogs: Iterable[Catalog]) -> str:

@@ -1,6 +1,6 @@
 """What a new snapshot records about the cluster file with which it is taken."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import replace
 
 from tasks.base.config.cluster import Cluster
@@ -9,7 +9,7 @@ from tasks.base.overrides import Override
 from tasks.data.snapshots.bundle.current_file import judge_cluster_file, list_retired_keys
 from tasks.data.snapshots.capture.withheld_uploads import check_no_retired_keys, read_history_for_upload
 from tasks.data.snapshots.format.age_keys import load_recipients
-from tasks.data.snapshots.format.manifest import Manifest
+from tasks.data.snapshots.format.manifest import Manifest, ManifestMember
 from tasks.data.snapshots.stores.base import SnapshotStore
 
 
@@ -37,19 +37,19 @@ class HistoryWriter:
         if Override.RETIRED_KEY not in (self._accept or ()):
             check_no_retired_keys(self._cluster, store.name, history)
 
-    @property
-    def is_file_outdated(self) -> bool:
-        """Whether the file stays outdated, according to the stores that were read so far."""
-        return self._decide()[1]
+    def is_file_outdated(self, members: Iterable[ManifestMember]) -> bool:
+        """Whether the file stays outdated, according to the snapshot's members, and the stores read so far."""
+        return self._decide(members)[1]
 
     def add_history(self, manifest: Manifest, store_name: str) -> Manifest:
         """Return the manifest for a store. If that can't be read, it gets no history, which would hide its own."""
-        history, is_outdated = self._decide()
+        history, is_outdated = self._decide(manifest.members)
         lines = history.list_lines_for_stores() if store_name in self._histories else ()
         return replace(manifest, setting_history=lines, has_outdated_file=is_outdated)
 
-    def _decide(self) -> tuple[SettingHistory, bool]:
-        status = judge_cluster_file(self._cluster, *list(self._histories.values()))
+    def _decide(self, members: Iterable[ManifestMember]) -> tuple[SettingHistory, bool]:
+        names = [member.name for member in members]
+        status = judge_cluster_file(self._cluster, *list(self._histories.values()), members=names)
         if self._accept is None:
             return status.history, bool(status.outdated)
         allows_retired_keys = Override.RETIRED_KEY in self._accept

@@ -357,7 +357,7 @@ class _ManifestWriter:
                 tool_version=installed_version("etcd-flows"),
                 now=datetime.now(UTC),
                 control_plane=self.target.control_plane.files,
-                is_file_outdated=self.history.is_file_outdated,
+                is_file_outdated=self.history.is_file_outdated(facts.members),
             )
             authority = load_ca_without_key(self.request.cluster)
         except EtcdFlowsError as error:  # that does not fail the backup

@@ -1,0 +1,83 @@
+"""Judging the cluster file by the hosts, the members and the stores; a flow does so when it first inspects them."""
+
+from collections.abc import Iterable
+from concurrent.futures import wait
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.setting_history import FileStatus, SettingHistory
+from tasks.base.messages import Message
+from tasks.base.output.progress import emit
+from tasks.base.run import current_run
+from tasks.data.cluster.present_settings import list_replaced_settings
+from tasks.data.cluster.state import ClusterState
+from tasks.data.snapshots.bundle.current_file import (
+    advise_on_outdated_file,
+    extract_history,
+    judge_cluster_file,
+    read_newest_manifests,
+)
+from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
+from tasks.errors import EtcdFlowsError, Refused
+from tasks.machines.hosts.history_file import list_host_histories
+from tasks.machines.parallel import start_in_daemon_thread
+
+#: Seconds for which a store may delay a flow that does not need it.
+_STORE_PATIENCE_SECONDS = 5.0
+
+
+def check_file_once(state: ClusterState) -> ClusterState:
+    """Return the state with its cluster's ``file_status``, unless this run has judged the file, or does not.
+
+    Raises:
+        Refused: The file is outdated in the sections that the run needs.
+    """
+    run = current_run()
+    if (sections := run.unchecked_sections) is None:
+        return state
+    cluster = replace(
+        state.cluster, file_status=judge_state(state, read_store_histories(state.cluster, run.only_store))
+    )
+    if sections:
+        check_file_is_current(cluster, *sections)
+    run.unchecked_sections = None
+    return replace(state, cluster=cluster)
+
+
+def judge_state(state: ClusterState, store_histories: Iterable[SettingHistory]) -> FileStatus:
+    """Compare the cluster file with the stores' histories, the hosts' histories, and the member list."""
+    cluster, members = state.cluster, state.quorum.members if state.quorum else state.member_list
+    histories = (*store_histories, *list_host_histories(cluster, state.facts))
+    status = judge_cluster_file(cluster, *histories, members=(member.name for member in members))
+    return replace(status, earlier=status.earlier.union(list_replaced_settings(cluster, state.facts)))
+
+
+def read_store_histories(cluster: Cluster, store: str = "") -> list[SettingHistory]:
+    """Return the histories of the stores that respond soon; or only of the one with this name."""
+    histories = list[SettingHistory]()
+    with suppress(EtcdFlowsError), open_cluster_stores(cluster, store) as stores:
+        reads = [start_in_daemon_thread(partial(read_newest_manifests, cluster, stores[name]), name) for name in stores]
+        for read in wait(reads, _STORE_PATIENCE_SECONDS).done:
+            with suppress(EtcdFlowsError):
+                histories.append(extract_history(read.result()))
+    return histories
+
+
+def check_file_is_current(cluster: Cluster, *sections: str) -> None:
+    """Refuse a judged file if these sections are outdated, and warn if others are.
+
+    Raises:
+        Refused: They are outdated.
+    """
+    status = cluster.file_status
+    if status.is_outdated_in(*sections):
+        raise Refused(status.describe(), state="nothing was changed", remedy=advise_on_outdated_file(cluster, status))
+    warn_if_outdated(cluster)
+
+
+def warn_if_outdated(cluster: Cluster) -> None:
+    """Say which settings are outdated, and what to do."""
+    if text := cluster.file_status.describe():
+        emit("warning", Message(f"{text}; ", advise_on_outdated_file(cluster, cluster.file_status)))
