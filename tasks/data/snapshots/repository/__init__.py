@@ -31,6 +31,7 @@ from tasks.data.snapshots.format.signing import (
     load_signing_key,
     load_trusted_public_keys,
 )
+from tasks.data.snapshots.repository.removed_signers import may_hide_removal, omit_removed_signers
 from tasks.data.snapshots.segments.chains import SegmentIndex
 from tasks.data.snapshots.segments.files import ChangeSegment, SegmentContents, read_segment
 from tasks.data.snapshots.stores.base import SnapshotStore
@@ -231,12 +232,13 @@ def read_repository(
     """Read the catalogs of all stores in parallel. A store that fails is listed in ``failed`` of the result.
 
     Args:
-        trusted: Public keys, separated by spaces; by default this machine's, and those in the cluster file.
+        trusted: Public keys, separated by spaces; by default this machine's, and those in the cluster file that no
+            later one has removed.
         patience: See :func:`~tasks.data.snapshots.stores.cluster_stores.run_on_stores`.
         use_cache, only_latest: See :func:`~tasks.data.snapshots.catalog.listing.read_catalog`.
         known: Catalogs that this run has just read; the stores of complete ones are not read again.
     """
-    trusted = trusted or load_trusted_public_keys(cluster)
+    keys = trusted or load_trusted_public_keys(cluster)
     known_by_store = {catalog.store: catalog for catalog in known if catalog.has_all_snapshots}
 
     def read(store: SnapshotStore) -> Catalog:
@@ -244,7 +246,7 @@ def read_repository(
             return known_by_store[store.name]
         try:
             with report_if_slow(f"reading store {store.name}"):
-                catalog = read_catalog(store, cluster.name, trusted, use_cache=use_cache, only_latest=only_latest)
+                catalog = read_catalog(store, cluster.name, keys, use_cache=use_cache, only_latest=only_latest)
         except DirectoryMissing:
             _check_directory_on_this_machine(cluster, store.name)
             raise
@@ -253,6 +255,11 @@ def read_repository(
         return catalog
 
     catalogs, failed = run_on_stores(stores, read, patience)
+    if not trusted and only_latest and may_hide_removal(cluster, catalogs.values(), keys):
+        return read_repository(cluster, stores, patience=patience, use_cache=use_cache)
+    if not trusted and (kept_keys := omit_removed_signers(cluster, catalogs.values(), keys)) != keys:
+        keys, known_by_store = kept_keys, {}
+        catalogs, failed = run_on_stores(stores, read, patience)
     return Repository(cluster, stores, note_missing_keys(list(catalogs.values()), cluster.snapshots), failed)
 
 

@@ -21,6 +21,7 @@ from tasks.data.snapshots.format.signing import (
     read_claimed_signer,
 )
 from tasks.data.snapshots.repository import Repository, read_repository
+from tasks.data.snapshots.repository.removed_signers import omit_removed_signers
 from tasks.data.snapshots.segments.files import MAX_SEGMENT_BYTES
 from tasks.data.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES, PARALLEL_STORE_READS, SnapshotStore
 from tasks.data.snapshots.stores.confirmation import read_confirmed
@@ -42,7 +43,7 @@ def trust_signers_for_run(repository: Repository, signers: Sequence[str]) -> Rep
         InputError: One is no fingerprint, or has signed nothing in these stores.
     """
     cluster, fingerprints = repository.cluster, {parse_signer_fingerprint(signer) for signer in signers}
-    trusted_keys = (load_trusted_public_keys(cluster) or "").split()
+    trusted_keys = (omit_removed_signers(cluster, repository.catalogs, load_trusted_public_keys(cluster)) or "").split()
     fingerprints -= set(map(format_signer_fingerprint, trusted_keys))
     if fingerprints and (keys := _find_public_keys(repository, fingerprints)):
         for key in keys:
