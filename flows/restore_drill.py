@@ -27,18 +27,10 @@ from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.repository.run_signers import trust_signers_for_run
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
-from tasks.data.snapshots.verify.drills import list_recorded_drills
-from tasks.data.snapshots.verify.integrity import read_stores
+from tasks.data.snapshots.verify import Drill, DrillOutcome, list_recorded_drills, record_drill, record_drill_errors
 from tasks.errors import DecryptionError, SnapshotDamaged, StoreCorrupt
-from tasks.operations.backup.drill import (
-    Drill,
-    DrillOutcome,
-    choose_drill_state,
-    publish_drill_errors,
-    publish_drill_result,
-    record_drill,
-    record_drill_errors,
-)
+from tasks.operations.backup.drill import choose_drill_state, publish_drill_errors, publish_drill_result
+from tasks.operations.backup.verification import read_stores
 
 _download_snapshot = task("download-snapshot")(Drill.download)
 _restore_snapshot = task("restore-snapshot")(Drill.restore)

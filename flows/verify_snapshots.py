@@ -14,7 +14,6 @@ In a checkout, also: ``flows/verify_snapshots.py:verify_snapshots``
 """
 
 import time
-from functools import partial
 from pathlib import Path
 
 from flows.declarations.backups import VerifySnapshots
@@ -22,16 +21,14 @@ from flows.reports.verification import VerificationReport
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.base.config.cluster import Cluster
 from tasks.base.local.state_dir import cluster_state_dir, hold_local_command_lock
-from tasks.data.snapshots.format.age_keys import find_decryption_keys
+from tasks.data.copies import find_snapshot
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
-from tasks.data.snapshots.verify.integrity import make_snapshot_inspector, read_stores, verify_snapshot_copy
+from tasks.data.snapshots.verify import VerificationRun, verify_copies
 from tasks.operations.backup.verification import (
-    VerificationRun,
     add_known_damage,
     publish_verification_errors,
     publish_verification_event,
-    select_copies,
-    verify_copies,
+    read_stores,
 )
 
 
@@ -44,16 +41,14 @@ def verify_snapshots(cluster: Cluster, options: VerifySnapshots) -> Verification
         open_cluster_stores(cluster, options.store) as stores,
     ):
         repository = read_stores(cluster, stores)
-        queue = select_copies(repository.catalogs, options.snapshots, find_decryption_keys(cluster.snapshots))
-        verification = VerificationRun(queue, store_errors=repository.failed)
+        snapshot_ids = {find_snapshot(repository.catalogs, name, damaged=True).id for name in options.snapshots}
+        verification = VerificationRun.plan(repository, snapshot_ids)
         if options.plan_only:
             return VerificationReport.from_run(cluster.name, verification, applied=False)
 
-        if queue.chosen:
+        if verification.queue.chosen:
             scratch_parent = Path(options.scratch) if options.scratch else None
-            inspector = make_snapshot_inspector(cluster.release)
-            open_copy = partial(verify_snapshot_copy, inspector=inspector, scratch_parent=scratch_parent)
-            verification = verify_copies(repository, queue, open_copy, deadline)
+            verification = verify_copies(repository, verification.queue, deadline, scratch_parent)
         verification = add_known_damage(repository, verification, only_chosen=bool(options.snapshots))
     publish_verification_event(cluster, verification, is_partial=bool(options.snapshots or options.store))
     return VerificationReport.from_run(cluster.name, verification, applied=True)

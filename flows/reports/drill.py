@@ -10,8 +10,8 @@ from tasks.base.output.report import NamedKeys, RenderOnly, Report, Seconds
 from tasks.base.output.units import format_duration, plural
 from tasks.data.copies import LostKeys
 from tasks.data.snapshots.format.manifest import shorten_snapshot_id
-from tasks.data.snapshots.verify.drills import DrillRecord
-from tasks.operations.backup.drill import DrillOutcome, build_drills_table
+from tasks.data.snapshots.verify import DrillOutcome, DrillRecord
+from tasks.operations.backup.drill import build_drills_table
 
 #: Maximum number of earlier drills in the report; the artifact ``drills`` has more.
 _MAX_EARLIER_DRILLS = 10

@@ -9,7 +9,7 @@ from tasks.base.output.report import RenderOnly, Report, ReportPart, Seconds
 from tasks.base.output.units import format_duration, format_size
 from tasks.data.snapshots.format.age_keys import missing_age_key_remedy
 from tasks.data.snapshots.format.marks import VerifiedContents
-from tasks.operations.backup.verification import CopyVerification, VerificationRun
+from tasks.data.snapshots.verify import CopyVerification, VerificationRun
 
 
 class ChosenCopy(ReportPart):

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from tasks.data.copies.latest import find_latest_stored_state
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry
-from tasks.data.snapshots.verify.drills import DrillRecord, list_recorded_drills
+from tasks.data.snapshots.verify import DrillRecord, list_recorded_drills
 from tasks.errors import EtcdFlowsError
 from tasks.health.checks.application_certificates import read_application_certificates
 from tasks.health.observe import Observation

@@ -1,7 +1,6 @@
 """No data is deleted on the strength of a snapshot that nobody has opened (design.md#opened-snapshots)."""
 
 from collections.abc import Callable, Iterable
-from datetime import UTC, datetime
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message, Options
@@ -10,7 +9,7 @@ from tasks.base.overrides import Override
 from tasks.data.snapshots.catalog import find_named_snapshot
 from tasks.data.snapshots.format.age_keys import require_decryption_keys
 from tasks.data.snapshots.repository import open_repository
-from tasks.data.snapshots.verify.integrity import make_snapshot_inspector, record_verification, verify_snapshot_copy
+from tasks.data.snapshots.verify import verify_and_record
 from tasks.errors import EtcdFlowsError, Refused, SnapshotDamaged
 from tasks.machines.plans.model import RunContext, Step
 from tasks.machines.plans.phases import ClusterPhase
@@ -59,8 +58,7 @@ def _open_snapshot(cluster: Cluster, snapshot_id: str) -> None:
     with open_repository(cluster) as repository:
         repository.check_any_store_readable()
         entry = find_named_snapshot(repository.catalogs, snapshot_id)
-        result = verify_snapshot_copy(repository, entry, inspector=make_snapshot_inspector(cluster.release))
-        record_verification(repository, entry, result, datetime.now(UTC))
+        result = verify_and_record(repository, entry)
     if result.damage:
         raise SnapshotDamaged(f"{snapshot_id} in {entry.store}: {result.damage}", remedy="run it again")
     emit("info", f"snapshot {snapshot_id} in {entry.store} was opened, and is valid")

@@ -11,9 +11,12 @@ from tasks.base.output.units import format_time, plural
 from tasks.data.snapshots.backup_age import max_backup_age_for_cron
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry, IgnoredManifest
 from tasks.data.snapshots.format.manifest import shorten_snapshot_id
-from tasks.data.snapshots.verify.drills import list_recorded_drills
-from tasks.data.snapshots.verify.rotation import MAX_UNREAD_DAYS, list_overdue_copies
-from tasks.data.snapshots.verify.unverified_marks import list_unverified_marks
+from tasks.data.snapshots.verify import (
+    MAX_UNREAD_DAYS,
+    list_overdue_copies,
+    list_recorded_drills,
+    list_unverified_marks,
+)
 from tasks.health.model import AnyCheck, Check
 from tasks.health.observe import stored_catalogs
 

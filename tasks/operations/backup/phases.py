@@ -8,9 +8,7 @@ from collections.abc import Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime
 from functools import partial
-from pathlib import Path
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.snapshots import RetentionSettings
@@ -24,13 +22,12 @@ from tasks.data.snapshots.capture.member import SnapshotCapture, get_capture_met
 from tasks.data.snapshots.capture.upload import CompletedBackup, StoredSnapshot, build_backup_request, capture_to_stores
 from tasks.data.snapshots.catalog import Catalog
 from tasks.data.snapshots.format.age_keys import load_recipients
-from tasks.data.snapshots.format.manifest import Manifest, SnapshotKind
+from tasks.data.snapshots.format.manifest import SnapshotKind
 from tasks.data.snapshots.format.marks import VerificationLevel
 from tasks.data.snapshots.repository import read_repository
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.phase import StorePhase, StoreResults
-from tasks.data.snapshots.verify.integrity import make_snapshot_inspector, record_verification, verify_snapshot_copy
-from tasks.data.snapshots.verify.temporary_member import SnapshotInspection
+from tasks.data.snapshots.verify import verify_and_record
 from tasks.errors import EtcdFlowsError, SnapshotError, StoreError, raise_if_errors
 from tasks.machines.etcd.connect import MemberAddress, ReachableMembers
 from tasks.machines.etcd.ranking import find_members_with_other_writes, select_largest_cluster
@@ -86,10 +83,6 @@ class Backup:
     def open_capture(self, address: MemberAddress) -> AbstractContextManager[SnapshotCapture]:
         """Start reading a snapshot from a member."""
         return open_snapshot_capture(self.cluster, address)
-
-    def inspect_database(self, database: Path, scratch_dir: Path, manifest: Manifest) -> SnapshotInspection:
-        """Open a downloaded copy of the snapshot with etcd's tools."""
-        return make_snapshot_inspector(self.cluster.release)(database, scratch_dir, manifest)
 
     @property
     def stores_with_snapshot(self) -> dict[str, SnapshotStore]:
@@ -312,8 +305,7 @@ def _verify_copy(backup: Backup, store: SnapshotStore) -> None:
     repository = read_repository(backup.cluster, {store.name: store})
     repository.check_any_store_readable()
     entry = find_snapshot(repository.catalogs, backup.snapshot.manifest.id)
-    result = verify_snapshot_copy(repository, entry, inspector=backup.inspect_database)
-    record_verification(repository, entry, result, datetime.now(UTC))
+    result = verify_and_record(repository, entry)
     if result.damage:
         raise SnapshotError(result.damage, state="the snapshot is kept and marked as damaged", remedy=result.remedy)
     key_count = (result.contents and result.contents.keys) or 0

@@ -6,7 +6,7 @@ from tasks.base.messages import Wording
 from tasks.base.output.units import format_size, format_time
 from tasks.data.kubernetes.api_server import find_api_servers
 from tasks.data.snapshots.database.contents import describe_salvage
-from tasks.data.snapshots.verify.unverified_marks import list_unverified_marks
+from tasks.data.snapshots.verify import list_unverified_marks
 from tasks.machines.hosts.static_pods import parse_kubernetes_version, sort_kubernetes_versions
 from tasks.machines.install.unmanaged import has_v2_api_enabled
 from tasks.operations.restore.loss_text import list_loss_statements

@@ -15,11 +15,11 @@ from tasks.base.output.progress import subscribe_to_progress
 from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
 from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.verify.drill_steps import Drill, DrillOutcome
 from tasks.data.snapshots.verify.integrity import record_verification
 from tasks.errors import DecryptionError, EtcdFlowsError
 from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
-from tasks.operations.backup.drill import Drill, DrillOutcome
 from tests.support.etcd.members import Member, raw_client
 from tests.support.snapshots.backup_runner import list_entries, run_backup
 from tests.support.snapshots.repositories import make_repository

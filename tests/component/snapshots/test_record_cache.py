@@ -18,9 +18,9 @@ from tasks.data.snapshots.format.marks import Pin, write_mark
 from tasks.data.snapshots.stores.last_seen import LastSeenRecord
 from tasks.data.snapshots.stores.manifests import find_vanished_snapshot
 from tasks.data.snapshots.stores.s3 import S3Store
-from tasks.data.snapshots.verify.integrity import read_stores
 from tasks.errors import InputError, StoreError
 from tasks.operations.backup.pruning import review_stores
+from tasks.operations.backup.verification import read_stores
 from tasks.operations.restore import checks
 from tasks.operations.restore.model import SnapshotChoice
 from tests.support.s3.proxy import FaultProxy

@@ -6,6 +6,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -16,12 +17,11 @@ from tasks.base.config.snapshots import RetentionSettings, SnapshotSettings, Sto
 from tasks.base.run import TaskCall
 from tasks.data.snapshots.capture.member import SnapshotCapture
 from tasks.data.snapshots.catalog import CatalogEntry, read_catalog
-from tasks.data.snapshots.format.manifest import Manifest
 from tasks.data.snapshots.format.signing import ensure_signing_key, load_trusted_public_keys
 from tasks.data.snapshots.stores.base import ObjectInfo, ObjectUpload
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.data.snapshots.stores.phase import apply_store_plan
-from tasks.data.snapshots.verify.temporary_member import SnapshotInspection
+from tasks.data.snapshots.verify import integrity
 from tasks.errors import LockHeld, SnapshotDamaged, SnapshotError, StoreError
 from tasks.machines.etcd.connect import MemberAddress
 from tasks.machines.hosts.lock import ClusterLock, new_lock_owner
@@ -71,11 +71,10 @@ class FaultyStore(DirectoryStore):
 
 
 class BackupWithoutEtcd(Backup):
-    """Its members send bytes that end like a snapshot, and etcd's tools accept these unless they are to be damaged."""
+    """Its members send bytes that end like a snapshot."""
 
     stores: Mapping[str, FaultyStore]
     dying_members: tuple[str, ...] = ()
-    is_database_damaged = False
 
     @contextmanager
     def open_capture(self, address: MemberAddress) -> Iterator[SnapshotCapture]:
@@ -93,10 +92,13 @@ class BackupWithoutEtcd(Backup):
         )
         yield SnapshotCapture(stream(), len(data), lambda: facts)
 
-    def inspect_database(self, database: Path, scratch_dir: Path, manifest: Manifest) -> SnapshotInspection:
-        if self.is_database_damaged:
-            raise SnapshotDamaged("page 7 is broken")
-        return DATABASE_CONTENTS
+
+@pytest.fixture(autouse=True)
+def etcd_tools(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """Stands in for etcd's tools, which would not accept those bytes."""
+    tools = Mock(return_value=DATABASE_CONTENTS)
+    monkeypatch.setattr(integrity, "inspect_with_etcd", tools)
+    return tools
 
 
 class GraphRecordingRun(RecordingRun):
@@ -290,9 +292,9 @@ def test_the_run_ends_with_an_error_if_all_uploads_fail(backup: BackupWithoutEtc
 
 
 def test_a_copy_that_fails_verification_is_kept_and_replaces_no_valid_one(
-    backup: BackupWithoutEtcd, run: GraphRecordingRun
+    backup: BackupWithoutEtcd, run: GraphRecordingRun, etcd_tools: Mock
 ) -> None:
-    backup.is_database_damaged = True
+    etcd_tools.side_effect = SnapshotDamaged("page 7 is broken")
     report = apply_backup(backup)
     assert (report.exit_code, report.partial, report.level) == (1, False, "stored")
     assert "FAILED: local: the snapshot could not be opened: page 7 is broken" in str(report)

@@ -19,11 +19,12 @@ from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.format.marks import MISSING_KEY_ID, make_verification_mark, write_mark
 from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.verify import run
 from tasks.data.snapshots.verify.integrity import VerificationResult, verify_snapshot_copy
 from tasks.data.snapshots.verify.rotation import assign_segments, list_overdue_copies, select_due_copies
+from tasks.data.snapshots.verify.run import verify_copies
 from tasks.data.snapshots.verify.scrub import compare_snapshot_copy, record_intact_snapshot
 from tasks.errors import StoreError, StoreUnavailable
-from tasks.operations.backup.verification import verify_copies
 from tests.support.cli.outputs import invoke
 from tests.support.snapshots.encrypted_backups import OBJECT_FAULTS, BackupMachine
 from tests.support.snapshots.encryption import IDENTITY, KEYS, OTHER_IDENTITY, RECIPIENT
@@ -83,7 +84,7 @@ def test_unverified_copies_of_all_stores_are_opened_first_and_newest_first(machi
 
 @pytest.mark.parametrize(("error", "verified"), [(StoreError, 2), (StoreUnavailable, 0)])
 def test_other_copies_are_verified_after_a_read_error_unless_the_store_is_unavailable(
-    machine: BackupMachine, error: type[StoreError], verified: int
+    machine: BackupMachine, error: type[StoreError], verified: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A bad sector affects only one copy; a store that does not respond would take a minute for each."""
     *_, newest = (add_stored_snapshot(machine.local, NOW - age * DAY) for age in (2, 1, 0))
@@ -95,10 +96,11 @@ def test_other_copies_are_verified_after_a_read_error_unless_the_store_is_unavai
 
     repository = replace(make_repository(machine.local), catalogs=(read_store_catalog(machine.local),))
     queue = select_due_copies(repository.catalogs, None, NOW)
-    verification = verify_copies(repository, queue, check, time.monotonic() + 60)
+    monkeypatch.setattr(run, "verify_snapshot_copy", lambda repository, entry, **_: check(repository, entry))
+    verification = verify_copies(repository, queue, time.monotonic() + 60)
     assert verification.store_errors or verification.copies[0].has_failed
     assert sum(copy.passed for copy in verification.copies) == verified
-    assert verify_copies(repository, queue, check, time.monotonic() - 1).remaining_count == 3
+    assert verify_copies(repository, queue, time.monotonic() - 1).remaining_count == 3
 
 
 @pytest.mark.parametrize("identities", [[IDENTITY], []], ids=["with the age key", "without it"])

@@ -21,6 +21,7 @@ from tasks.data.snapshots.format.marks import VerifiedContents
 from tasks.data.snapshots.format.signing import SIGNING_KEY_FILE
 from tasks.data.snapshots.repository import read_repository
 from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.verify.drill_steps import Drill, record_drill
 from tasks.data.snapshots.verify.integrity import VerificationResult, record_verification, verify_snapshot_copy
 from tasks.data.snapshots.verify.temporary_member import SnapshotInspection
 from tasks.errors import (
@@ -35,7 +36,6 @@ from tasks.errors import (
 )
 from tasks.machines.etcd.members import HashKV
 from tasks.machines.pki.certificates import private_key_to_pem
-from tasks.operations.backup.drill import Drill, record_drill
 from tasks.operations.monitoring.flow_metrics import last_drill_metrics
 from tests.lab.releases import VERSIONS
 from tests.support.snapshots.disk_faults import unreadable_objects

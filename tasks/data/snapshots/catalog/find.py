@@ -38,7 +38,7 @@ def find_named_snapshot(catalogs: Sequence[Catalog], selector: str, *, damaged: 
         catalogs: The catalogs of all stores, in order of preference.
         selector: ``before TIME`` (the newest that was complete by then), ``at TIME``, ``at revision N``, or an id, its
             end or its start; ``ID@N`` is that snapshot at another revision. For ``latest``, see
-            :func:`tasks.data.copies.find_snapshot`.
+            :func:`tasks.data.copies.latest.find_snapshot`.
         damaged: Whether snapshots that are known to be damaged may be found by id.
 
     Raises:

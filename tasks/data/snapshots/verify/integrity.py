@@ -7,38 +7,24 @@ says nothing about the snapshot, so no mark is written then.
 """
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass, replace
-from datetime import datetime
+from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 
-from tasks.base.config.cluster import Cluster
 from tasks.base.config.release import ReleaseSpec
 from tasks.base.local.scratch import local_scratch_directory
 from tasks.base.messages import Message, Wording
-from tasks.base.run import task
 from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.format.age_keys import DecryptionKeys
 from tasks.data.snapshots.format.manifest import IMPORTED_KINDS, Manifest
 from tasks.data.snapshots.format.marks import VerificationLevel, VerifiedContents, make_verification_mark
-from tasks.data.snapshots.repository import Repository, read_repository
-from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.verify.temporary_member import SnapshotInspection, inspect_snapshot_file
 from tasks.errors import SnapshotDamaged, StoreCorrupt
 from tasks.machines.etcd.startup import MEMBER_DISK_OVERHEAD_BYTES
 from tasks.machines.releases.etcd_tools import ensure_local_etcd_binaries, release_for_snapshot
-
-
-@task("read-stores")
-def read_stores(cluster: Cluster, stores: Mapping[str, SnapshotStore]) -> Repository:
-    """Read the catalogs of the stores in parallel, as one task. Each record is read there, since that verifies it.
-
-    Raises:
-        StoreError, MultipleErrors: No store can be read.
-    """
-    repository = read_repository(cluster, stores, use_cache=False)
-    repository.check_any_store_readable()
-    return repository
 
 
 def can_decrypt_snapshot(manifest: Manifest, keys: DecryptionKeys | None) -> bool:
@@ -67,11 +53,16 @@ class VerificationResult:
 
 
 def verify_snapshot_copy(
-    repository: Repository, entry: CatalogEntry, *, inspector: SnapshotInspector, scratch_parent: Path | None = None
+    repository: Repository,
+    entry: CatalogEntry,
+    *,
+    inspector: SnapshotInspector | None = None,
+    scratch_parent: Path | None = None,
 ) -> VerificationResult:
     """Download one copy of a snapshot, and open it. A damaged copy is a result, not an error.
 
     Args:
+        inspector: None for etcd's tools.
         scratch_parent: Directory with space for two copies of the database; by default the system's temporary
             directory.
 
@@ -80,7 +71,7 @@ def verify_snapshot_copy(
         StoreError: The store failed.
         SnapshotError: The disk is full.
     """
-    started = time.monotonic()
+    started, inspector = time.monotonic(), inspector or partial(inspect_with_etcd, repository.cluster.release)
     level: VerificationLevel = "opened"
     damage, contents = "", None  # the damage is recorded in the store
     remedy: Wording = ""
@@ -109,17 +100,18 @@ def record_verification(repository: Repository, entry: CatalogEntry, result: Ver
     repository.mark(entry.store, mark)
 
 
-def make_snapshot_inspector(release: ReleaseSpec) -> SnapshotInspector:
-    """Return an inspector that uses the etcd tools of each snapshot's minor version."""
+def verify_and_record(repository: Repository, entry: CatalogEntry) -> VerificationResult:
+    """Like :func:`verify_snapshot_copy`, and record the result in that store."""
+    result = verify_snapshot_copy(repository, entry)
+    record_verification(repository, entry, result, datetime.now(UTC))
+    return result
 
-    def inspect(database: Path, scratch_dir: Path, manifest: Manifest) -> SnapshotInspection:
-        tools = ensure_local_etcd_binaries(release_for_snapshot(release, manifest.etcd_version))
-        hash_revision = manifest.hashkv.revision if manifest.hashkv else 0
-        return inspect_snapshot_file(
-            database, tools, scratch_dir, at=hash_revision, skip_hash_check=not manifest.has_trailer
-        )
 
-    return inspect
+def inspect_with_etcd(release: ReleaseSpec, database: Path, scratch: Path, manifest: Manifest) -> SnapshotInspection:
+    """Open a snapshot with the etcd tools of its minor version."""
+    tools = ensure_local_etcd_binaries(release_for_snapshot(release, manifest.etcd_version))
+    hash_revision = manifest.hashkv.revision if manifest.hashkv else 0
+    return inspect_snapshot_file(database, tools, scratch, at=hash_revision, skip_hash_check=not manifest.has_trailer)
 
 
 def manifest_at_revision(manifest: Manifest, revision: int) -> Manifest:
