@@ -36,7 +36,7 @@ class KeyHistoryEntry(KeyName):
             revision=version.revision,
             what=version.what,
             at=format_iso_time(version.at),
-            bytes=len(version.value),
+            bytes=version.size,
             before_restore=version.before_restore,
         )
 

@@ -5,6 +5,7 @@ it 100 ms, and a thousand such pages slow down all clients (source: treeIndex.Re
 keys are read first, without values and many at a time; then the values, in ranges no larger than one page.
 """
 
+from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import contextmanager
@@ -72,6 +73,17 @@ class Keyspace:
         """The value of :meth:`read_key`."""
         item = self.read_key(key)
         return item.value if item else None
+
+    def read_keys(self, keys: Iterable[bytes]) -> Iterator[KeyValue]:
+        """Read those of many keys that exist, in order. Neighbors share a request. Raises the same as :meth:`items`."""
+        wanted, first, limit = sorted(set(keys)), 0, FIRST_PAGE_KEYS
+        while batch := wanted[first : first + MAX_PAGE_KEYS]:
+            page, batch_keys = self._read_page(batch[0], batch[-1] + b"\0", limit), set(batch)
+            items = [item for item in page.items if item.key in batch_keys]
+            yield from items
+            first += bisect_right(batch, page.items[-1].key) if page.more and page.items else len(batch)
+            # Where few of the keys are wanted, large pages would only carry the others.
+            limit = min(next_page_limit(page), FIRST_PAGE_KEYS * max(len(items), 1))
 
     def items(self, spans: Iterable[KeyRange]) -> Iterator[KeyValue]:
         """Read the keys of some ranges, in order within each; only one page is in memory at a time.

@@ -305,14 +305,14 @@ class EtcdClient(MemberConnection):
 
         return WatchedMember(start_call, self.endpoint, self.host, self._session.renew_token)
 
-    def read_history(
-        self, keys: tuple[bytes, bytes], key_filter: Callable[[bytes], bool], start: int = 1
-    ) -> tuple[int, list[KeyChange]]:
+    def read_history[T](
+        self, keys: tuple[bytes, bytes], reduce: Callable[[KeyChange], T | None], start: int = 1
+    ) -> tuple[int, list[T]]:
         """Return the first revision that was not compacted, and all changes of some keys from there on.
 
         Args:
             keys: The first key to read, and the first key after the range.
-            key_filter: Selects the keys to return, so that memory is needed only for them.
+            reduce: Returns what is needed of a change, or None; memory is needed only for that.
             start: The first revision to read.
         """
         newest = self.newest_revision()
@@ -321,9 +321,9 @@ class EtcdClient(MemberConnection):
             try:
                 stream = KeyRangeStream(self._watched_member, start, keys) if reports_progress else self.changes(start)
                 with stream:
-                    history = list[KeyChange]()
+                    history = list[T]()
                     while changes := stream.take(newest, 60.0).changes:
-                        history += [change for change in changes if key_filter(change.key)]
+                        history += filter(None, map(reduce, changes))
                     return start, history
             except RevisionCompacted as error:
                 start = error.revision

@@ -3,7 +3,7 @@
 import sys
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -21,8 +21,8 @@ from tasks.errors import EtcdFlowsError
 from tasks.machines.etcd.failover import MemberClients
 from tasks.machines.etcd.rpc import KeyValue
 from tasks.operations.undo.changes import Change, ChangeClassifier, estimate_times
-from tasks.operations.undo.history import KeyEventKind, KeyHistory, KeyVersion, read_key_history
-from tasks.operations.undo.plan import hash_value, iter_started_plans, key_plans_dir
+from tasks.operations.undo.history import KeyEventKind, KeyHistory, KeyVersion, abridge_value, read_key_history
+from tasks.operations.undo.plan import iter_started_plans, key_plans_dir
 from tasks.operations.undo.selection import KeySelection, select_all_keys
 from tasks.operations.undo.source import KeySource, open_keyspaces
 
@@ -31,7 +31,7 @@ _get_revision = attrgetter("revision")
 
 @dataclass(frozen=True)
 class ChangeLog:
-    """The known changes since the last restore."""
+    """The known changes since the last restore. Long values of other keys than objects are abridged."""
 
     history: KeyHistory  # the history of the selected keys
     versions: Sequence[KeyVersion] = field(repr=False)  # oldest first; for Kubernetes, also of other keys
@@ -60,10 +60,11 @@ class ChangeLog:
         )
         return next(filter(None, (parse_renewal_time(version.value) for version in renewals)), None)
 
-    def is_gone(self, key: bytes) -> bool:
-        """Whether a key is missing now, or is being deleted."""
-        value = self.newest.get(key)
-        return value is None or bool(parse_kubernetes_metadata(value).terminating)
+    def list_gone_keys(self, keys: Iterable[bytes]) -> set[bytes]:
+        """Those of the keys that are missing now, or are being deleted."""
+        keys = set(keys)
+        items = self.newest.read_keys(keys)
+        return keys - {item.key for item in items if not parse_kubernetes_metadata(item.value).terminating}
 
 
 def read_change_log(
@@ -91,7 +92,7 @@ def read_change_log(
         EtcdFlowsError: No member responds.
     """
     keys = select_all_keys(selection.registry) if selection.has_objects else selection
-    history = read_key_history(cluster, members, keys, since, warn, partial(_is_needed, selection, until))
+    history = read_key_history(cluster, members, keys, since, warn, partial(_reduce_version, selection, until))
     newest = current_keyspace(members)
     versions = [
         version
@@ -100,6 +101,7 @@ def read_change_log(
     ]
     with ExitStack() as stack:
         reader = _PreviousVersions(stack, cluster, members, history, versions, selection.registry, warn)
+        reader.read_ahead(selection)
         plans = _find_plan_writes(cluster, members.cluster_id, history, versions)
         classified = ChangeClassifier(versions, selection, newest, reader.read, plans).classify()
     changes = list[Change]()
@@ -109,6 +111,13 @@ def read_change_log(
     selected_versions = [version for version in history.versions if version.key in selection]
     replaced = history.replaced if selected_versions and selected_versions[-1].before_restore else ""
     return ChangeLog(replace(history, versions=selected_versions, replaced=replaced), versions, changes, newest)
+
+
+def _reduce_version(selection: KeySelection, until: int, revision: int, item: KeyValue) -> KeyValue | None:
+    if not _is_needed(selection, until, revision, item):
+        return None
+    value = abridge_value(item.key, item.value, selection.registry)
+    return item if value is item.value else replace(item, value=value)
 
 
 def _is_needed(selection: KeySelection, until: int, revision: int, item: KeyValue) -> bool:
@@ -135,7 +144,7 @@ def _find_plan_writes(
             continue  # its writes may be compacted, and later ones may look the same
         for write in plan.iter_writes():
             for version in versions_by_key.get(write.key, ()):
-                digest = "" if version.what == "deleted" else hash_value(version.value)
+                digest = "" if version.what == "deleted" else version.sha256
                 if version.revision > compared_revision and digest == write.sha256:
                     plan_names[version.revision, version.key] = plan.short
                     break
@@ -168,6 +177,23 @@ class _PreviousVersions:
         self._stored_states = dict[int, Keyspace | None]()
         self._initial_versions = dict[tuple[int, bytes], KeyVersion | None]()
 
+    def read_ahead(self, selection: KeySelection) -> None:
+        """Read, with few requests, what the selected keys were before the changes that only the members have."""
+        first_versions = dict[bytes, KeyVersion]()
+        start = self._history.complete_after
+        for key, versions in self._versions_by_key.items():
+            first = next((version for version in versions if version.revision > start), None)
+            is_needed = key in selection and not is_internal_key(key, self._registry)
+            if is_needed and first and first.what != "created" and first.revision > self._history.compacted_revision:
+                first_versions[key] = first
+        if not first_versions:
+            return
+        state = self._get_state_before(min(first_versions.values(), key=_get_revision))
+        self._initial_versions |= {(start, key): None for key in first_versions}
+        self._initial_versions |= {
+            (start, item.key): self._to_version(item) for item in state.read_keys(first_versions)
+        }
+
     def read(self, version: KeyVersion) -> KeyVersion | None:
         """See :data:`tasks.operations.undo.changes.PreviousVersionReader`."""
         if version.what == "created":
@@ -183,7 +209,7 @@ class _PreviousVersions:
     def _read_initial_version(self, version: KeyVersion, start: int) -> KeyVersion | None:
         state: Keyspace | None
         if version.revision > self._history.compacted_revision:
-            state = Keyspace(f"revision {version.revision - 1}", version.revision - 1, self._members.page)
+            state = self._get_state_before(version)
         elif version.what == "deleted" and parse_kubernetes_key(version.key, self._registry):
             state = self._open_stored_state(start)  # that takes long, but nothing else shows what the object was
         else:
@@ -191,10 +217,15 @@ class _PreviousVersions:
         if state is None:
             return KeyVersion(start, version.key, "changed", None, b"")
         item = state.read_key(version.key)
-        if item is None:
-            return None
+        return self._to_version(item) if item else None
+
+    def _get_state_before(self, version: KeyVersion) -> Keyspace:
+        return Keyspace(f"revision {version.revision - 1}", version.revision - 1, self._members.page)
+
+    def _to_version(self, item: KeyValue) -> KeyVersion:
         event: KeyEventKind = "terminating" if parse_kubernetes_metadata(item.value).terminating else "changed"
-        return KeyVersion(item.mod_revision, item.key, event, None, item.value, has_lease=bool(item.lease))
+        value = abridge_value(item.key, item.value, self._registry)
+        return KeyVersion(item.mod_revision, item.key, event, None, value, has_lease=bool(item.lease))
 
     def _open_stored_state(self, revision: int) -> Keyspace | None:
         if revision not in self._stored_states:

@@ -3,6 +3,7 @@
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from tasks.data.cluster.keyspace import (
     Keyspace,
@@ -15,11 +16,11 @@ from tasks.data.cluster.keyspace import (
 from tasks.data.kubernetes.cleanup import find_endpoints_service
 from tasks.data.kubernetes.helm import HelmRelease, parse_record_key
 from tasks.data.kubernetes.keys import normalize_registry_prefix, parse_kubernetes_key, parse_kubernetes_metadata
-from tasks.data.kubernetes.writers import describe_write, is_internal_key
+from tasks.data.kubernetes.writers import describe_write, hash_desired_state, is_internal_key
 from tasks.operations.undo.bursts import Burst, merge_object_bursts, start_burst
 from tasks.operations.undo.changes import Change, TimeSpan, is_routine_deletion
 from tasks.operations.undo.dependencies import list_container_keys
-from tasks.operations.undo.history import KeyEventKind, KeyVersion
+from tasks.operations.undo.history import KeyEventKind, KeyVersion, abridge_value
 from tasks.operations.undo.incidents import Incident, build_incidents, find_release
 from tasks.operations.undo.selection import KeySelection
 
@@ -65,7 +66,8 @@ def find_differences(
         current: The cluster.
         selection: If one of its objects differs, so may others that belong to it; then all objects are compared.
         is_explained: Whether the known changes show how a difference has come about.
-        newer_backup: Keys that it still has were deleted after it, and belong to no incident here.
+        newer_backup: What has only changed after it is explained. Keys that it still has were deleted after it, and
+            belong to no incident here.
 
     Returns:
         The incidents that have a selected difference which is not explained.
@@ -75,23 +77,19 @@ def find_differences(
     """
     registry = selection.registry
     changes = list(_iter_changes(old, current, selection, with_all_objects=False))
+    requested, later_keys = _list_requested(changes, newer_backup, registry)
 
-    def list_requested(changes: Sequence[Change]) -> list[Change]:
-        return [
-            change
-            for change in changes
-            if change.role == "requested"
-            if not (change.is_deletion and newer_backup and _is_alive(change.key, newer_backup))
-        ]
+    def is_unexplained(change: Change) -> bool:
+        return change.key not in later_keys and not is_explained(change)
 
-    unexplained_keys = {change.key for change in list_requested(changes) if not is_explained(change)}
+    unexplained_keys = {change.key for change in requested if is_unexplained(change)}
     if any(parse_kubernetes_key(key, registry) for key in unexplained_keys):
         changes = list(_iter_changes(old, current, selection, with_all_objects=True))
-    requested = list_requested(changes)
+        requested, later_keys = _list_requested(changes, newer_backup, registry)
     objects = [change for change in requested if parse_kubernetes_key(change.key, registry)]
     incidents, objects = _extract_releases(objects, registry)
     # The compaction may have happened in the middle of a deletion, which can only be undone as a whole.
-    objects = [change for change in objects if change.is_deletion or not is_explained(change)]
+    objects = [change for change in objects if change.is_deletion or is_unexplained(change)]
     objects.sort(key=lambda change: change.time or _ANY_TIME)
     incidents += build_incidents(merge_object_bursts([_start_burst(change, registry) for change in objects]))
     plain_changes = [
@@ -105,10 +103,36 @@ def find_differences(
     return Differences(incidents, changes)
 
 
-def _is_alive(key: bytes, state: Keyspace) -> bool:
-    """An object that only waits for its finalizers has been deleted."""
-    item = state.read_key(key)
-    return item is not None and not parse_kubernetes_metadata(item.value).terminating
+class _RequestedChanges(NamedTuple):
+    """Differences that are not routine; ``later_keys`` are those of them that have come about after a newer backup."""
+
+    changes: list[Change]
+    later_keys: set[bytes]
+
+
+def _list_requested(changes: Sequence[Change], newer_backup: Keyspace | None, registry: str) -> _RequestedChanges:
+    requested = {change.key: change for change in changes if change.role == "requested"}
+    if newer_backup is None:
+        return _RequestedChanges([*requested.values()], set())
+    later_keys = {key for key, change in requested.items() if change.previous is None}
+    for item in newer_backup.read_keys([*requested]):
+        change = requested[item.key]
+        is_later = had_same_content(change, abridge_value(item.key, item.value, registry), registry)
+        (later_keys.add if is_later else later_keys.discard)(item.key)
+        # An object that only waits for its finalizers has been deleted.
+        if change.is_deletion and not parse_kubernetes_metadata(item.value).terminating:
+            del requested[item.key]
+    return _RequestedChanges([*requested.values()], later_keys)
+
+
+def had_same_content(difference: Change, value: bytes | None, registry: str) -> bool:
+    """Whether a key had this value in the backup, apart from the status of an object."""
+    old_value = difference.previous
+    if old_value == value:
+        return True
+    if not (old_value and value and parse_kubernetes_key(difference.key, registry)):
+        return False
+    return hash_desired_state(old_value) == hash_desired_state(value) != ""
 
 
 def _group_plain_changes(changes: Sequence[Change]) -> list[Incident]:
@@ -136,7 +160,7 @@ def _iter_changes(
 def _describe_difference(key: bytes, pair: OldAndNewKey, current: Keyspace, registry: str) -> Change:
     """Its revision is that of the last change of the key; 0 for a deletion."""
     old_item, item = pair
-    previous = old_item.value if old_item else None
+    previous = abridge_value(key, old_item.value, registry) if old_item else None
     if item is None or (previous and parse_kubernetes_metadata(item.value).terminating):
         value = previous or b""
         service = find_endpoints_service(key, registry)
@@ -151,7 +175,7 @@ def _describe_difference(key: bytes, pair: OldAndNewKey, current: Keyspace, regi
     event: KeyEventKind = "changed" if old_item else "created"
     write = describe_write(key, previous, item.value, registry)
     return Change(
-        KeyVersion(item.mod_revision, key, event, None, item.value),
+        KeyVersion(item.mod_revision, key, event, None, abridge_value(key, item.value, registry)),
         previous,
         "routine" if write.is_reaction else "requested",
         write.writer,

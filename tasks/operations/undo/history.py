@@ -5,7 +5,8 @@ import sys
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
+from hashlib import sha256
 from itertools import accumulate
 from typing import Literal
 
@@ -14,7 +15,7 @@ from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.messages import Message, Wording
 from tasks.base.output.units import plural
 from tasks.data.cluster.keyspace import KeyRange
-from tasks.data.kubernetes.keys import parse_kubernetes_metadata
+from tasks.data.kubernetes.keys import normalize_registry_prefix, parse_kubernetes_metadata
 from tasks.data.snapshots.catalog import extend_entry_to_last_change
 from tasks.data.snapshots.download.fetch import prefetch_segments
 from tasks.data.snapshots.repository import Repository, open_repository
@@ -24,13 +25,32 @@ from tasks.errors import EtcdFlowsError
 from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.etcd.failover import MemberClients
 from tasks.machines.etcd.rpc import KeyValue, parse_stored_key_value
+from tasks.machines.etcd.watch import KeyChange
+from tasks.operations.undo.plan import hash_value
 from tasks.operations.undo.selection import KeySelection
 
 #: ``terminating``: Kubernetes was asked to delete the object, and still has to delete what depends on it.
 KeyEventKind = Literal["created", "changed", "terminating", "deleted"]
-#: Returns whether a version of a selected key is needed; gets its revision too, which a deletion lacks.
-VersionFilter = Callable[[int, KeyValue], bool]
+#: Returns what is needed of a version of a selected key, or None; gets its revision too, which a deletion lacks.
+VersionReducer = Callable[[int, KeyValue], KeyValue | None]
 _MAX_WATCHED_RANGES = 3
+#: Shorter values need no more memory than their digests.
+_MAX_UNABRIDGED_BYTES = 256
+
+
+class ValueDigest(bytes):
+    """The SHA-256 of a value that is only compared, in its place; ``size`` is that of the value, in bytes."""
+
+    size: int
+
+
+def abridge_value(key: bytes, value: bytes, registry: str) -> bytes:
+    """Return a :class:`ValueDigest` of a long value. Objects of Kubernetes stay whole, since they are decoded."""
+    if len(value) <= _MAX_UNABRIDGED_BYTES or key.startswith(normalize_registry_prefix(registry)):
+        return value
+    digest = ValueDigest(sha256(value).digest())
+    digest.size = len(value)
+    return digest
 
 
 @dataclass(frozen=True)
@@ -44,6 +64,16 @@ class KeyVersion:
     value: bytes = field(repr=False)  # empty for a deletion
     before_restore: bool = False  # whether the cluster was restored since, perhaps to a state without this change
     has_lease: bool = False
+
+    @property
+    def size(self) -> int:
+        """Bytes of the value, also if that is abridged."""
+        return self.value.size if isinstance(self.value, ValueDigest) else len(self.value)
+
+    @property
+    def sha256(self) -> str:
+        """The checksum by which a plan refers to the value, also if that is abridged."""
+        return self.value.hex() if isinstance(self.value, ValueDigest) else hash_value(self.value)
 
 
 @dataclass(frozen=True)
@@ -84,7 +114,7 @@ class _CollectedChanges:
     # When each stored range starts, by the revision before it.
     start_times: dict[int, float] = field(default_factory=dict)
 
-    def add(self, changes: SegmentContents, end: int, selection: KeySelection, is_needed: VersionFilter) -> None:
+    def add(self, changes: SegmentContents, end: int, selection: KeySelection, reduce: VersionReducer) -> None:
         """Add the changes of the selected keys up to a revision."""
         self.marks += [mark for mark in changes.marks if mark[1] <= end]
         self.unwatched += changes.unwatched
@@ -93,8 +123,26 @@ class _CollectedChanges:
         for name, record in changes.records:
             pair = parse_stored_key_value(record)
             revision = parse_record_revision(name)
-            if pair.key in selection and revision <= end and is_needed(revision, pair):
-                self.records[revision, pair.key] = pair
+            if pair.key in selection and revision <= end and (reduced := reduce(revision, pair)):
+                self.records[revision, pair.key] = reduced
+
+    def add_member_changes(
+        self, client: EtcdClient, span: KeyRange, selection: KeySelection, reduce: VersionReducer, first: int = 1
+    ) -> None:
+        """Add the changes of the selected keys in a range that a member has, from a revision on."""
+
+        def to_record(change: KeyChange) -> tuple[tuple[int, bytes], KeyValue] | None:
+            item = reduce(change.revision, parse_stored_key_value(change.record)) if change.key in selection else None
+            return ((change.revision, change.key), item) if item else None
+
+        start, records = client.read_history((span.start or b"\0", span.end or b"\0"), to_record, first)
+        self.records.update(records)
+        # A compaction also removes the deletions of its own revision.
+        self.ranges.append((start - (start == first), sys.maxsize))
+
+
+def _keep_whole(_revision: int, item: KeyValue) -> KeyValue:
+    return item
 
 
 def read_key_history(
@@ -103,28 +151,23 @@ def read_key_history(
     selection: KeySelection,
     since: RecoveryTarget,
     warn: Callable[[Wording], None],
-    is_needed: VersionFilter = lambda _revision, _item: True,
+    reduce: VersionReducer = _keep_whole,
 ) -> KeyHistory:
     """All known versions of the selected keys.
 
     Args:
         since: Stored changes from before this time or revision are not read.
         warn: Called with a message if stored changes can't be read; all others are still listed.
-        is_needed: Other versions are dropped as soon as they are read.
+        reduce: Is applied to each version as soon as it is read.
 
     Raises:
         EtcdFlowsError: No member responds.
     """
     current_changes, first = _CollectedChanges(), max(since.revision, 1)
     for span in _limit_ranges(selection.ranges_to_read):
-        start, changes = live.call_with_failover(
-            lambda client, span=span: client.read_history(_to_etcd_range(span), selection.__contains__, first)  # type: ignore[misc]
+        live.call_with_failover(
+            partial(current_changes.add_member_changes, span=span, selection=selection, reduce=reduce, first=first)
         )
-        # A compaction also removes the deletions of its own revision.
-        current_changes.ranges.append((start - (start == first), sys.maxsize))
-        for change in changes:
-            if is_needed(change.revision, item := parse_stored_key_value(change.record)):
-                current_changes.records[change.revision, change.key] = item
     compacted_revision = max((after for after, _ in current_changes.ranges), default=0)
     if since.revision and all(after < since.revision for after, _ in current_changes.ranges):
         return KeyHistory([*_iter_versions(current_changes)], current_changes.ranges, "", compacted_revision)
@@ -133,7 +176,7 @@ def read_key_history(
         try:
             with open_repository(cluster) as repository:
                 _ = repository.decryption_keys  # a missing key is one warning, and no damage of the changes
-                _add_stored_changes(changes_by_cluster, repository, selection, since, warn, is_needed)
+                _add_stored_changes(changes_by_cluster, repository, selection, since, warn, reduce)
                 replaced = _find_newest_state(repository, [*changes_by_cluster][1:2])
         except EtcdFlowsError as error:
             warn(Message("stored changes can't be read: ", error.message))
@@ -148,11 +191,10 @@ def read_key_history(
 
 def read_member_history(client: EtcdClient, selection: KeySelection) -> list[KeyVersion]:
     """The versions of the selected keys that a member has not compacted, newest first."""
-    records = dict[tuple[int, bytes], KeyValue]()
+    changes = _CollectedChanges()
     for span in _limit_ranges(selection.ranges_to_read):
-        _, changes = client.read_history(_to_etcd_range(span), selection.__contains__)
-        records |= {(change.revision, change.key): parse_stored_key_value(change.record) for change in changes}
-    return list(_iter_versions(_CollectedChanges(records)))
+        changes.add_member_changes(client, span, selection, _keep_whole)
+    return list(_iter_versions(changes))
 
 
 def _limit_ranges(spans: Sequence[KeyRange]) -> Sequence[KeyRange]:
@@ -172,17 +214,13 @@ def _find_newest_state(repository: Repository, cluster_ids: Sequence[str]) -> st
     return newest.name if newest else ""
 
 
-def _to_etcd_range(span: KeyRange) -> tuple[bytes, bytes]:
-    return span.start or b"\0", span.end or b"\0"
-
-
 def _add_stored_changes(
     changes_by_cluster: dict[str, _CollectedChanges],
     repository: Repository,
     selection: KeySelection,
     since: RecoveryTarget,
     warn: Callable[[Wording], None],
-    is_needed: VersionFilter = lambda _revision, _item: True,
+    reduce: VersionReducer = _keep_whole,
 ) -> None:
     """Add the stored changes by etcd's cluster id, which every restore changes. A store may lack some changes."""
     for store, failure in repository.failed.items():
@@ -207,7 +245,7 @@ def _add_stored_changes(
                 read_errors.append(error)
                 history.marks.append((None, min(segment.until, end)))
                 continue
-            history.add(changes, end, selection, is_needed)
+            history.add(changes, end, selection, reduce)
         stored = [(segment.after, min(segment.until, end)) for segment, end in ends.items()]
         history.marks += [(None, begin) for _, begin in find_revision_gaps(stored)]
         for end, begin in find_revision_gaps([*stored, *history.ranges]):

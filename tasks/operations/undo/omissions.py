@@ -78,7 +78,8 @@ def collect_related_keys(
     """
     keys, earlier_keys = set[bytes](), set[bytes]()
     for incident in incidents:
-        keys |= {key for key, effect in incident.effects.items() if effect != "deleted" or log.is_gone(key)}
+        deleted_keys = {key for key, effect in incident.effects.items() if effect == "deleted"}
+        keys |= (incident.effects.keys() - deleted_keys) | log.list_gone_keys(deleted_keys)
         keys |= {key for key in incident.doubtful_keys if not find_namespace(key, registry)}
         earlier_keys |= {change.key for change in incident.changes if change.revision <= old_revision}
     return RelatedKeys(frozenset(keys), frozenset(earlier_keys))

@@ -10,14 +10,12 @@ from typing import NamedTuple
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message, Wording
 from tasks.base.output.keys import format_key
-from tasks.data.cluster.keyspace import Keyspace
-from tasks.data.kubernetes.keys import parse_kubernetes_key
-from tasks.data.kubernetes.writers import hash_desired_state, is_internal_key
+from tasks.data.kubernetes.writers import is_internal_key
 from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.errors import EtcdFlowsError
 from tasks.operations.undo.change_log import ChangeLog
 from tasks.operations.undo.changes import Change
-from tasks.operations.undo.differences import Differences, find_differences
+from tasks.operations.undo.differences import Differences, find_differences, had_same_content
 from tasks.operations.undo.earlier_incidents import find_earlier_incidents
 from tasks.operations.undo.incident_text import list_keys, summarize_incident
 from tasks.operations.undo.incidents import Incident, find_incidents, is_guess, is_long_deletion
@@ -142,7 +140,7 @@ def _is_undone(incident: Incident, last_restores: dict[bytes, int], log: ChangeL
         if change.is_deletion and change.revision >= last_restores.get(change.key, math.inf)
         if change.cause is None or change.cause > incident.last
     }
-    return not any(log.is_gone(key) for key in deleted_keys - later_deletions)
+    return not log.list_gone_keys(deleted_keys - later_deletions)
 
 
 def _list_reverted_keys(incident: Incident, log: ChangeLog) -> set[bytes]:
@@ -248,7 +246,7 @@ def compare_with_backups(
                 try:
                     source = KeySource(backup.name, backup.manifest.etcd_cluster_id)
                     state = open_keyspaces(stack, cluster, source).snapshot
-                    is_explained = _build_explanation_test(backup.revision, newer_state, log, selection)
+                    is_explained = _build_explanation_test(backup.revision, log, selection)
                     differences = find_differences(state, log.newest, selection, is_explained, newer_state)
                 except EtcdFlowsError as error:
                     warn(Message(f"backup {backup.name} can't be compared: ", error.message))
@@ -260,10 +258,8 @@ def compare_with_backups(
     return comparisons
 
 
-def _build_explanation_test(
-    revision: int, newer_backup: Keyspace | None, log: ChangeLog, selection: KeySelection
-) -> Callable[[Change], bool]:
-    """Whether a difference from the backup of a revision has come about in known changes, or after a newer backup."""
+def _build_explanation_test(revision: int, log: ChangeLog, selection: KeySelection) -> Callable[[Change], bool]:
+    """Whether a difference from the backup of a revision has come about in known changes."""
     known_changes = [change for change in log.changes if change.revision > revision]
     first_changes = {change.key: change for change in reversed(known_changes)}
     heartbeat_keys = {
@@ -271,23 +267,11 @@ def _build_explanation_test(
     }
 
     def is_explained(difference: Change) -> bool:
-        if newer_backup and _have_same_content(difference, newer_backup.get(difference.key), selection.registry):
-            return True
         first_change = first_changes.get(difference.key)
         if first_change is None:
             return False
         if difference.key in heartbeat_keys and not difference.is_deletion:
             return True
-        return _have_same_content(difference, first_change.previous, selection.registry)
+        return had_same_content(difference, first_change.previous, selection.registry)
 
     return is_explained
-
-
-def _have_same_content(difference: Change, value: bytes | None, registry: str) -> bool:
-    """Whether a key had this value in the backup, apart from the status of an object."""
-    old_value = difference.previous
-    if old_value == value:
-        return True
-    if not (old_value and value and parse_kubernetes_key(difference.key, registry)):
-        return False
-    return hash_desired_state(old_value) == hash_desired_state(value) != ""

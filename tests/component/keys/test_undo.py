@@ -7,19 +7,24 @@ import shutil
 import subprocess
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from itertools import batched
 from pathlib import Path
+from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from tasks.base.config.load import load_cluster
+from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.output.keys import format_key_argument
 from tasks.data.cluster.keyspace import current_keyspace, keyspace_at
 from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.etcd.connect import connect_to_members
 from tasks.machines.etcd.failover import MemberClients
+from tasks.machines.etcd.rpc import KeyPage
 from tasks.operations.undo.apply import TransactionLimits, apply_key_plan
+from tasks.operations.undo.change_log import read_change_log
 from tasks.operations.undo.compare import compare_keyspaces
 from tasks.operations.undo.plan import KeyPlanHeader, KeyRestorePolicy, key_plans_dir
 from tasks.operations.undo.selection import build_key_selection, select_all_keys
@@ -238,6 +243,40 @@ def test_a_mistake_is_found_although_later_backups_have_it(tmp_path: Path, etcd_
             plan_report = json.loads(run(*shlex.split(mistake["command"])[1:], "--json"))
             run("restore-keys", str(seeded.file), "--apply", plan_report["plan"], "--confirm", "prod-a")
             assert [item.value for item in client.get_prefix(b"/app/")] == [b"good", b"wanted"]
+    finally:
+        seeded.member.stop()
+
+
+def test_history_needs_neither_a_request_for_each_key_nor_their_values(
+    tmp_path: Path, etcd_release_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    seeded, keys = create_seeded_cluster(tmp_path, etcd_release_dir), [f"/app/{number:03}" for number in range(600)]
+    read_page, requests = EtcdClient.page, list[object]()
+
+    def count_and_read_page(*arguments: Any, **options: Any) -> KeyPage:
+        requests.append(arguments)
+        return read_page(*arguments, **options)
+
+    try:
+        with seeded.client() as client:
+            for value in ("old", "good", "wrong"):
+                seeded.back_up()
+                seeded.member.etcdctl("compact", str(client.put(b"/later", b"")))
+                for batch in batched(keys, 100, strict=True):
+                    write(client, dict.fromkeys(batch, value * 100))
+            monkeypatch.setattr(EtcdClient, "page", count_and_read_page)
+            report = json.loads(run("history", str(seeded.file), "--prefix", "/app/", "--json"))
+            assert len(requests) < len(keys) / 5
+            assert [version["bytes"] for version in report["versions"]] == [500] * len(keys)
+            cluster, selection = load_cluster(seeded.file).cluster, build_key_selection(prefixes=["/app/"])
+            with connect_to_members(cluster) as members:
+                log = read_change_log(cluster, members, selection, RecoveryTarget(), print)
+            assert {(len(change.version.value), len(change.previous or b"")) for change in log.changes} == {(32, 32)}
+            for incident in report["incidents"]:
+                plan_report = json.loads(run(*shlex.split(incident["command"])[1:], "--json"))
+                run("restore-keys", str(seeded.file), "--apply", plan_report["plan"], "--confirm", "prod-a")
+            assert {item.value for item in client.get_prefix(b"/app/")} == {b"good" * 100}
+            assert "restored by restore-keys" in run("history", str(seeded.file), "--prefix", "/app/")
     finally:
         seeded.member.stop()
 

@@ -169,7 +169,7 @@ def test_after_a_long_time_changes_come_in_parts(make_members: Make, monkeypatch
                 assert (unwatched_until > segment.ended) == (segment.until < newest), "it lasts while any is missing"
                 assert watcher.is_behind == (segment.until < newest)
                 after = segment.until
-        assert len(client.read_history((b"/x/", b"/x0"), lambda key: key != b"/x/7")[1]) == 2499
+        assert len(client.read_history((b"/x/", b"/x0"), lambda change: change.key != b"/x/7")[1]) == 2499
 
 
 def test_a_member_that_skips_changes_is_noticed(make_members: Make, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -148,10 +148,7 @@ def test_without_the_secrets_of_a_store_the_clusters_own_versions_are_listed() -
         f"{MINIMAL}snapshots: {{stores: [{{name: offsite, s3: {{bucket: backups, {keys}}}}}]}}"
     )
     client, warnings = Mock(), list[Wording]()
-    client.read_history = lambda keys, is_selected, _first=1: (
-        1,
-        [KeyChange(7, b"k", put_record(7), False, 0)] if is_selected(b"k") else [],
-    )
+    client.read_history = lambda _keys, reduce, _first: (1, [reduce(KeyChange(7, b"k", put_record(7), False, 0))])
     versions = read_key_history(
         cluster_with_store, MemberClients([client], "c1"), build_key_selection(["k"]), DAY, warnings.append
     ).versions

@@ -109,6 +109,20 @@ def test_pages_shrink_for_large_values_and_grow_for_small_ones() -> None:
     assert keyspace.largest_page_bytes <= 3 << 20
 
 
+@pytest.mark.parametrize(("step", "max_requests"), [(1, 30), (7, 30), (100, 61), (5999, 2)])
+def test_many_single_keys_are_read_with_few_requests(step: int, max_requests: int) -> None:
+    data = {b"%04d" % number: b"x" for number in range(6000) if number % 5}
+    wanted, requests = [b"%04d" % number for number in range(1, 6001, step)] + [b"0005"], list[bytes]()
+
+    def read_page(start: bytes, end: bytes | None, limit: int, revision: int, keys_only: bool) -> KeyPage:
+        requests.append(start)
+        return InMemoryKeySpace(data)(start, end, limit, revision, keys_only)
+
+    items = Keyspace("test", 1, read_page).read_keys(reversed(wanted))
+    assert [item.key for item in items] == [key for key in wanted if key in data]
+    assert len(requests) <= max_requests
+
+
 def test_a_member_counts_few_keys_in_addition_to_those_that_are_read() -> None:
     data = {b"%06d" % number: b"x" for number in range(40_000)}
     keyspace = InMemoryKeySpace(data)
