@@ -21,6 +21,7 @@ from tasks.data.cluster.authority import recover_ca
 from tasks.data.cluster.locking import cluster_lock
 from tasks.data.cluster.needs import check_needs
 from tasks.data.cluster.state import ClusterState
+from tasks.data.copies import SnapshotChoice
 from tasks.errors import InputError
 from tasks.health.preflight import add_waiver_notes, check_preflight_passed, list_blocking_checks
 from tasks.machines.plans.executor import stop_with_state
@@ -29,9 +30,8 @@ from tasks.machines.plans.render import publish_plan
 from tasks.operations.bootstrap.checks import run_preflight_for_plan
 from tasks.operations.monitoring.targets import update_prometheus_targets
 from tasks.operations.restore import phases
-from tasks.operations.restore.checks import check_clone_is_separate, check_hosts_can_restore
-from tasks.operations.restore.fetch_source import check_store_configured
-from tasks.operations.restore.model import Restore, RestoreRequest, SnapshotChoice
+from tasks.operations.restore.checks import check_clone_is_separate, check_hosts_can_restore, check_store_configured
+from tasks.operations.restore.model import Restore, RestoreRequest
 from tasks.operations.restore.notes import restore_notes
 from tasks.operations.restore.prepare import fetch_source_of, prepare_restore, refresh_restore
 from tasks.operations.restore.recovery import finish_with_majority

@@ -30,6 +30,7 @@ from tasks.data.cluster.authority import recover_ca
 from tasks.data.cluster.inspect import inspect_cluster
 from tasks.data.cluster.locking import cluster_lock
 from tasks.data.cluster.needs import check_needs
+from tasks.data.copies import SnapshotChoice
 from tasks.machines.plans.executor import stop_with_state, warn_and_continue
 from tasks.machines.plans.model import Plan, Stage, make_plan
 from tasks.machines.plans.render import publish_plan
@@ -41,7 +42,7 @@ from tasks.operations.restore.checks import (
     check_snapshot_exists,
 )
 from tasks.operations.restore.events import publish_completion, publish_start_and_failure
-from tasks.operations.restore.model import Restore, RestoreRequest, SnapshotChoice
+from tasks.operations.restore.model import Restore, RestoreRequest
 from tasks.operations.restore.notes import restore_notes
 from tasks.operations.restore.prepare import fetch_restore_source, prepare_restore, refresh_restore
 from tasks.operations.restore.recovery import (

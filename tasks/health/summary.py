@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from tasks.data.copies.latest import find_latest_stored_state
+from tasks.data.copies import find_snapshot
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry
 from tasks.data.snapshots.verify import DrillRecord, list_recorded_drills
 from tasks.errors import EtcdFlowsError
@@ -60,6 +60,6 @@ def find_backup_figures(catalogs: Sequence[Catalog]) -> BackupFigures:
     if not catalogs:
         return BackupFigures()
     try:
-        return BackupFigures(find_latest_stored_state(catalogs), drill)
+        return BackupFigures(find_snapshot(catalogs, "latest"), drill)
     except EtcdFlowsError:  # the findings say why
         return BackupFigures(drill=drill)

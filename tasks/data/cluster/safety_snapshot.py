@@ -22,6 +22,8 @@ from tasks.machines.plans.model import PhaseNeed, RunContext, Stage, Step
 from tasks.machines.plans.phases import ClusterPhase
 from tasks.machines.timelines.record import Timeline
 
+PREVIOUS_DATA_REASON = "before a restore"
+
 
 def not_stored_error(cause: EtcdFlowsError) -> Refused:
     """Return the refusal to go on without a snapshot of the data that is about to be replaced or deleted."""

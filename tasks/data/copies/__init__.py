@@ -28,7 +28,8 @@ The evidence for these rules is in design.md#inventory, #hashes.
 """
 
 lazy from tasks.data.copies.data_copy import DataCopy
-lazy from tasks.data.copies.latest import find_snapshot, select_stored_state
+lazy from tasks.data.copies.fetch_source import fetch_source
+lazy from tasks.data.copies.latest import assess_newest_backup, find_snapshot, select_stored_state
 lazy from tasks.data.copies.loss import (
     AuthLoss,
     LoggedWrites,
@@ -40,7 +41,12 @@ lazy from tasks.data.copies.loss import (
     UnreadReason,
 )
 lazy from tasks.data.copies.lost_keys import LostKeys, list_reported_lost_keys
-lazy from tasks.data.copies.missing_data import ClusterComparison, MissingData, compare_serving_cluster
+lazy from tasks.data.copies.missing_data import (
+    ClusterComparison,
+    MissingData,
+    compare_serving_cluster,
+    list_pin_reminders,
+)
 lazy from tasks.data.copies.old_directories import (
     find_prepared_heads,
     is_directory_stored,
@@ -48,7 +54,9 @@ lazy from tasks.data.copies.old_directories import (
     preserve_rebuilt_member,
 )
 lazy from tasks.data.copies.previous_dirs import Replacement
+lazy from tasks.data.copies.restore_source import RestoreSource, SnapshotChoice
 lazy from tasks.data.copies.retention_rules import SAFETY_SNAPSHOT_KEEP_DAYS, RetentionDecision, RetentionDecisions
+lazy from tasks.data.copies.select_source import compare_approved_source, select_restore_source
 lazy from tasks.data.copies.survey import CopySurvey
 
 __all__ = [
@@ -64,17 +72,24 @@ __all__ = [
     "MissingData",
     "PreviousHistory",
     "Replacement",
+    "RestoreSource",
     "RestoredOrigin",
     "RetentionDecision",
     "RetentionDecisions",
+    "SnapshotChoice",
     "UnreadCopy",
     "UnreadReason",
+    "assess_newest_backup",
+    "compare_approved_source",
     "compare_serving_cluster",
+    "fetch_source",
     "find_prepared_heads",
     "find_snapshot",
     "is_directory_stored",
+    "list_pin_reminders",
     "list_reported_lost_keys",
     "preserve_given_up_dir",
     "preserve_rebuilt_member",
+    "select_restore_source",
     "select_stored_state",
 ]

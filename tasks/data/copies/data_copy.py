@@ -8,6 +8,7 @@ from typing import Literal, NamedTuple
 
 from tasks.base.copy_id import CopyId
 from tasks.base.output.units import plural
+from tasks.base.overrides import Override
 from tasks.data.snapshots.format.marks import RecordedDifferenceKind
 from tasks.machines.etcd.members import HashKV
 from tasks.machines.timelines.record import EMPTY_REVISION, TimelineSource
@@ -167,6 +168,12 @@ class DataCopy:
     def with_hashes(self, *hashes: HashKV | None) -> DataCopy:
         """Return the copy with further hashes that were read from it; None stands for one that could not be."""
         return replace(self, other_hashes=self.other_hashes.union(filter(None, hashes)))
+
+    @property
+    def restore_options(self) -> tuple[str, ...]:
+        """The options with which a restore takes it."""
+        overrides = ("--accept", Override.CORRUPT) if self.has_corrupt_alarm else ()
+        return "--snapshot" if self.is_stored else "--from-data-dir", self.name, *overrides
 
     @property
     def details(self) -> str:

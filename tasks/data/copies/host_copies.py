@@ -12,6 +12,7 @@ from tasks.base.config.cluster import Cluster, Host, MemberEndpoint
 from tasks.base.copy_id import CopyId
 from tasks.data.cluster.member_status import get_current_statuses, hosts_with_running_member
 from tasks.data.cluster.state import ClusterState, data_dir_timeline_number, unmanaged_timeline_number
+from tasks.data.copies.common_revision import search_common_revision
 from tasks.data.copies.data_copy import DataCopy, Difference
 from tasks.data.copies.hash_readers import HashReader
 from tasks.data.copies.inventory import Decision, list_restore_decisions
@@ -103,6 +104,13 @@ class RunningMembers:
         """Ask the serving cluster, which has to exist; see :func:`tasks.machines.etcd.witness.has_witness`."""
         name = self.serving_voter_names[0]
         return has_witness(self.addresses[name], self.statuses[name].cluster_id, lease_id)
+
+    def find_common_revision(self, name: str, other_name: str) -> int:
+        """Search for the last revision at which two members have the same hash; 0 if that is unknown."""
+        if not {name, other_name} <= self.statuses.keys():
+            return 0
+        highest = min(self.statuses[name].revision, self.statuses[other_name].revision)
+        return search_common_revision(partial(self.read_hash, name), partial(self.read_hash, other_name), highest) or 0
 
     def create_hash_readers(self) -> dict[str, HashReader]:
         """Return :meth:`read_hash` for each copy, by the copy's name."""

@@ -10,6 +10,7 @@ the operator wanted to get away, and an interrupted command must restore the sam
 
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
+from typing import NamedTuple
 
 from tasks.base.messages import Message, Options, join_messages
 from tasks.base.output.progress import emit
@@ -27,7 +28,7 @@ from tasks.data.snapshots.catalog import (
 )
 from tasks.data.snapshots.format.manifest import CORRUPT_ALARM_NOTE
 from tasks.data.snapshots.repository import Repository
-from tasks.errors import Refused, join_remedies
+from tasks.errors import EtcdFlowsError, Refused, join_remedies
 
 _RESTORE_BY_ID_HINT = "restore it by its id if you need its data"
 #: Kinds that are restored only by their id, and why.
@@ -125,12 +126,48 @@ def _build_choice_error(inventory: Inventory, option: str) -> Refused:
     )
 
 
-def list_unusable_newer_data(catalogs: Sequence[Catalog]) -> list[UnusableNewerData]:
-    """Return the signs of data that is newer than the most recent backup which can be used, even if there is none."""
+class NewestStored(NamedTuple):
+    """The most recent head in the stores, and the newest backup in it; both are None if there are problems.
+
+    Args:
+        unreadable: The errors about data that may be newer, and can't be used here.
+    """
+
+    entry: CatalogEntry | None
+    head: DataCopy | None
+    problems: tuple[EtcdFlowsError, ...]
+    unreadable: tuple[EtcdFlowsError, ...]
+
+
+def assess_newest_backup(repository: Repository) -> NewestStored:
+    """Like ``latest``, but refuse nothing: of several heads, take the most recent. Pure."""
+    catalogs, store_errors = repository.catalogs, tuple(repository.failed.values())
+    if store_errors and not catalogs:
+        return NewestStored(None, None, store_errors, store_errors)
+    entry, head = _find_most_recent(catalogs)
+    try:
+        if entry is None:
+            raise no_snapshot_error(catalogs)
+        check_nothing_newer_deleted(catalogs, entry)
+    except EtcdFlowsError as error:
+        problems = (error, *store_errors)
+        is_incomplete = bool(store_errors) or any(catalog.state in ("deleted", "missing") for catalog in catalogs)
+        return NewestStored(None, None, problems, problems if is_incomplete else ())
+    store_error = repository.unavailable_store_error
+    unreadable = (*(store_error.causes if store_error else ()), *newer_data_errors(catalogs, entry))
+    return NewestStored(entry, head, (), unreadable)
+
+
+def _find_most_recent(catalogs: Sequence[Catalog]) -> tuple[CatalogEntry | None, DataCopy | None]:
     stored = list_stored_copies(catalogs)
     inventory = stored.take_inventory(datetime.now(UTC))
-    heads = inventory.heads or inventory.outvoted
-    newest = stored.entries[select_newest_backup(inventory, heads[0]).name] if heads else None
+    head = next(iter(inventory.heads or inventory.outvoted), None)
+    return stored.entries[select_newest_backup(inventory, head).name] if head else None, head
+
+
+def list_unusable_newer_data(catalogs: Sequence[Catalog]) -> list[UnusableNewerData]:
+    """Return the signs of data that is newer than the most recent backup which can be used, even if there is none."""
+    newest, _ = _find_most_recent(catalogs)
     return newer_data_errors(catalogs, newest)
 
 

@@ -182,6 +182,18 @@ class Loss:
             unread=(*(copy for copy in self.unread if copy.name not in read_names), *unread),
         )
 
+    def group_equal_members(self, directories: Iterable[CopyId]) -> list[list[CopyId]]:
+        """Group the directories of members that were equal before the restore; each other one is alone.
+
+        Such members have applied the same log since, so the one that got furthest has the data of the others.
+        """
+        groups = dict[str, list[CopyId]]()
+        for directory in directories:
+            copy = self.find(directory)
+            is_in_step = copy is not None and copy.equal_group and not copy.snapshot  # or its files may not be its data
+            groups.setdefault(f"like {copy.equal_group}" if copy and is_in_step else directory, []).append(directory)
+        return list(groups.values())
+
     @property
     def open_names(self) -> set[str]:
         """Names of the copies that may have writes which the restored data lacks, and that can still be read."""

@@ -15,7 +15,7 @@ from tasks.base.overrides import Override
 from tasks.data.copies.containment import Purpose, contains
 from tasks.data.copies.data_copy import DataCopy, describe_copies
 from tasks.data.copies.hash_readers import HashReader
-from tasks.data.copies.inventory import Inventory
+from tasks.data.copies.inventory import Inventory, explain_head
 from tasks.data.copies.reset_check import ask_for_witnesses, look_for_reset
 from tasks.data.copies.stored_copies import list_stored_copies
 from tasks.data.copies.survey import CopySurvey, may_have_been_restored_from
@@ -41,6 +41,37 @@ class MissingData(NamedTuple):
     compared_members: tuple[str, ...] = ()
     outvoted: tuple[DataCopy, ...] = ()
 
+    @property
+    def is_certain(self) -> bool:
+        """Whether the cluster lacks writes; if it may have been restored from each head by hand, it only may."""
+        return not all(map(self._may_be_restored_from, self.heads))
+
+    @property
+    def description(self) -> str:
+        """Says which writes the cluster lacks, and what may have caused that."""
+        heads = self.heads
+        unverified_heads = [head for head in heads if self._may_be_restored_from(head)]
+        missing_heads = [head for head in heads if head not in unverified_heads]
+        if not missing_heads:
+            return (
+                f"the cluster may lack writes that are in {describe_copies(heads)}: it was emptied or restored, "
+                "and could not be verified to have them"
+            )
+        statement = f"the cluster lacks writes that are in {describe_copies(missing_heads)}"
+        if unverified_heads:
+            statement += f", and may lack writes that are in {describe_copies(unverified_heads)}"
+        causes = "it was emptied, reset, restored by hand or by a machine whose key is not listed, or was split"
+        if any(head.difference and head.difference.kind == "lease" for head in missing_heads):
+            causes += "; or the lease that the backup left in the cluster was only revoked, and nothing is lost"
+        return f"{statement}: {causes}"
+
+    def explain(self, copy: DataCopy) -> str:
+        """Say why neither the cluster nor another copy that is offered stands in for this one."""
+        return explain_head(copy, [*self.heads, *self.outvoted, *filter(None, [self.serving])])
+
+    def _may_be_restored_from(self, head: DataCopy) -> bool:
+        return self.serving is not None and may_have_been_restored_from(self.serving, head)
+
 
 class ClusterComparison(NamedTuple):
     """How the serving cluster compares with all other copies.
@@ -48,7 +79,7 @@ class ClusterComparison(NamedTuple):
     Args:
         missing: None if it has all heads.
         findings: All else that the operator has to know about the data.
-        recording_errors: See :class:`~tasks.data.copies.CopySurvey`.
+        recording_errors: See :class:`~tasks.data.copies.survey.CopySurvey`.
     """
 
     missing: MissingData | None = None
@@ -166,7 +197,7 @@ def compare_backup_with_earlier_ones(
     backup = inventory.get(snapshot_id)
     # The head that contains the backup is no other history: it may be changes that were stored meanwhile.
     heads = [head for head in inventory.heads if head != inventory.containers[backup]]
-    missing_data = describe_missing_heads(heads, backup) if heads else ""
+    missing_data = MissingData(tuple(heads), backup).description if heads else ""
     return NewBackupComparison(missing_data, _list_given_up_copies(survey, inventory, backup))
 
 
@@ -179,28 +210,6 @@ def _list_given_up_copies(survey: CopySurvey, inventory: Inventory, backup: Data
     names = {copy.name for copy in (*earlier.heads, *earlier.outvoted)}
     superseded = [copy for copy in inventory.superseded if copy.name in names]
     return tuple(copy for copy in superseded if not contains(backup, copy, Purpose.SAY_NOTHING_LOST))
-
-
-def describe_missing_heads(heads: Sequence[DataCopy], current: DataCopy | None = None) -> str:
-    """Say that the cluster lacks the writes of these copies.
-
-    Args:
-        current: The cluster's data. If it may have been restored from a copy by hand, it only may lack those writes.
-    """
-    unverified_heads = [head for head in heads if current and may_have_been_restored_from(current, head)]
-    missing_heads = [head for head in heads if head not in unverified_heads]
-    if not missing_heads:
-        return (
-            f"the cluster may lack writes that are in {describe_copies(heads)}: it was emptied or restored, "
-            "and could not be verified to have them"
-        )
-    statement = f"the cluster lacks writes that are in {describe_copies(missing_heads)}"
-    if unverified_heads:
-        statement += f", and may lack writes that are in {describe_copies(unverified_heads)}"
-    causes = "it was emptied, reset, restored by hand or by a machine whose key is not listed, or was split"
-    if any(head.difference and head.difference.kind == "lease" for head in missing_heads):
-        causes += "; or the lease that the backup left in the cluster was only revoked, and nothing is lost"
-    return f"{statement}: {causes}"
 
 
 def list_outvoted_reminders(cluster: Cluster, inventory: Inventory) -> list[Finding]:

@@ -13,7 +13,7 @@ is behind it           is marked with the cluster's revision, and so a head.
 has another id         is a head. If the cluster contains it nevertheless, it is not stored at all.
 =====================  ==============================================================================================
 
-prune-data-dirs deletes a directory only if it is no head (:func:`find_heads_on_hosts`), and stores it first unless a
+prune-data-dirs deletes a directory only if it is no head (:class:`~.survey.CopySurvey`), and stores it first unless a
 verified snapshot contains it (:func:`is_directory_stored`).
 """
 
@@ -214,18 +214,6 @@ def _read_peers(state: ClusterState, names: Collection[str]) -> RunningMembers:
     """Ask the members with these names. The flow has verified that they have the same data."""
     peer_state = replace(state, facts={name: facts for name, facts in state.facts.items() if name in names})
     return replace(read_running_members(state.cluster, peer_state, state.views), do_members_agree=True)
-
-
-def find_heads_on_hosts(state: ClusterState, catalogs: Sequence[Catalog]) -> list[DataCopy]:
-    """Ask the members, and return the data directories that have writes which no other copy has, and which count.
-
-    Args:
-        catalogs: The catalogs, with only this cluster's snapshots.
-    """
-    survey = CopySurvey(state.cluster, catalogs, read_running_members(state.cluster, state, state.views), state)
-    survey.compare_members_with_stores()
-    survey.warn_about_recording_errors()
-    return [head for head in survey.take_inventory().heads if head.kind in ("directory", "prepared")]
 
 
 def find_prepared_heads(state: ClusterState, host_name: str) -> set[str]:

@@ -5,7 +5,7 @@ after some of them were reset to images, and equal or lower revisions don't show
 """
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import cached_property
@@ -17,6 +17,7 @@ from tasks.base.copy_id import CopyId
 from tasks.base.local.scratch import local_scratch_directory
 from tasks.base.messages import NO_CLUSTER, Command, Message
 from tasks.base.output.progress import emit
+from tasks.data.cluster.safety_snapshot import PREVIOUS_DATA_REASON
 from tasks.data.cluster.state import ClusterState
 from tasks.data.copies.common_revision import CommonRevision
 from tasks.data.copies.containment import Containment, Purpose, contains
@@ -40,8 +41,6 @@ from tasks.machines.ssh.shell import open_shell
 from tasks.machines.timelines.host_timelines import get_data_dir_timeline, get_timeline_at
 from tasks.machines.timelines.record import TimelineSource, timeline_start_time
 
-PREVIOUS_DATA_REASON = "before a restore"
-
 
 @dataclass(frozen=True)
 class Replacement:
@@ -61,6 +60,32 @@ class Replacement:
     was_interrupted: bool = False
     database: Database | None = None
     read_dirs: tuple[Database, ...] = ()
+
+    @classmethod
+    def from_interrupted_restore(cls, state: ClusterState, directories: Sequence[CopyId]) -> Replacement:
+        """Describe the restore of the current timeline, which has not stored these directories. Pure."""
+        timeline = state.find_timeline(state.current_timeline_number)
+        source = timeline.source if timeline else TimelineSource("empty")
+        noted_hosts = {directory.host for directory in directories}
+        unread = [UnreadCopy(directory, "not-read") for directory in directories]
+        other_names = [host.name for host in state.cluster.hosts if host.name not in noted_hosts]
+        unread += [UnreadCopy(name, _explain_missing_note(state, name)) for name in other_names]
+        previous_timelines = filter(None, (get_timeline_at(state.facts[name.host], name.path) for name in directories))
+        previous_number = max((previous.number for previous in previous_timelines), default=0)
+        tolerated_failures = state.cluster.tolerated_failures
+        loss = Loss(unread=tuple(unread), timeline=previous_number, tolerated_failures=tolerated_failures)
+        return cls(state.current_timeline_number, source, loss, was_interrupted=True)
+
+    def preserve(self, state: ClusterState, directories: Sequence[CopyId]) -> ReadPreviousData:
+        """Read the directories, and store each whose data is in no other one, and in no snapshot of this restore.
+
+        If a host, a store or this machine fails, the rest is still done. A damaged directory is only reported.
+        """
+        try:
+            with local_scratch_directory() as scratch:
+                return _PreviousDataRun(state, self, self.loss, scratch).read_and_store(directories)
+        except EtcdFlowsError as error:
+            return ReadPreviousData(self.loss, [error])
 
 
 class ReadPreviousData(NamedTuple):
@@ -82,21 +107,6 @@ class _ReadMember(NamedTuple):
     followers: tuple[DataCopy, ...]
 
 
-def describe_interrupted_replacement(state: ClusterState, directories: Sequence[CopyId]) -> Replacement:
-    """Describe the restore of the current timeline, which has not stored these directories. Pure."""
-    timeline = state.find_timeline(state.current_timeline_number)
-    source = timeline.source if timeline else TimelineSource("empty")
-    noted_hosts = {directory.host for directory in directories}
-    unread = [UnreadCopy(directory, "not-read") for directory in directories]
-    other_names = [host.name for host in state.cluster.hosts if host.name not in noted_hosts]
-    unread += [UnreadCopy(name, _explain_missing_note(state, name)) for name in other_names]
-    previous_timelines = filter(None, (get_timeline_at(state.facts[name.host], name.path) for name in directories))
-    previous_number = max((previous.number for previous in previous_timelines), default=0)
-    tolerated_failures = state.cluster.tolerated_failures
-    loss = Loss(unread=tuple(unread), timeline=previous_number, tolerated_failures=tolerated_failures)
-    return Replacement(state.current_timeline_number, source, loss, was_interrupted=True)
-
-
 def _explain_missing_note(state: ClusterState, name: str) -> UnreadReason:
     """Why the run that finishes a restore does not read the previous data of a host that has no note about it."""
     if name not in state.facts:
@@ -113,33 +123,6 @@ def _explain_missing_note(state: ClusterState, name: str) -> UnreadReason:
 def _is_of_current_timeline(state: ClusterState, directory: DataDir) -> bool:
     timeline = get_data_dir_timeline(directory)
     return timeline is not None and timeline.number == state.current_timeline_number
-
-
-def group_equal_members(directories: Iterable[CopyId], loss: Loss) -> list[list[CopyId]]:
-    """Group the directories of members that were equal before the restore; each other one is alone. Pure.
-
-    Such members have applied the same log since, so the one that got furthest has the data of the others.
-    """
-    groups = dict[str, list[CopyId]]()
-    for directory in directories:
-        copy = loss.find(directory)
-        is_in_step = copy is not None and copy.equal_group and not copy.snapshot  # or its files may not be its data
-        groups.setdefault(f"like {copy.equal_group}" if copy and is_in_step else directory, []).append(directory)
-    return list(groups.values())
-
-
-def store_previous_data_dirs(
-    state: ClusterState, directories: Sequence[CopyId], replacement: Replacement
-) -> ReadPreviousData:
-    """Read the directories, and store each whose data is in no other one, and in no snapshot of this restore.
-
-    If a host, a store or this machine fails, the rest is still done. A damaged directory is only reported.
-    """
-    try:
-        with local_scratch_directory() as scratch:
-            return _PreviousDataRun(state, replacement, replacement.loss, scratch).read_and_store(directories)
-    except EtcdFlowsError as error:
-        return ReadPreviousData(replacement.loss, [error])
 
 
 @dataclass
@@ -166,7 +149,7 @@ class _PreviousDataRun:
             return list_stored_copies(repository.catalogs)
 
     def read_and_store(self, directories: Sequence[CopyId]) -> ReadPreviousData:
-        groups = group_equal_members(directories, self.earlier)
+        groups = self.earlier.group_equal_members(directories)
         members = [member for member in map(self._read_furthest, groups) if member]
         backups = self.earlier.backups
         with open_source_comparer(

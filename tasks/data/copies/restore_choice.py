@@ -12,17 +12,17 @@ Otherwise it lists the candidates, each with the reason why it is one. Of copies
 before another snapshot, a member or a directory, unless only the latter has the last changes of users and leases.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from typing import Self
 
 from tasks.base.copy_id import CopyId
-from tasks.base.messages import Command, Message, Options
+from tasks.base.messages import Message, Options
 from tasks.base.next_steps import NextStep, run_step
 from tasks.base.output.progress import emit
-from tasks.base.overrides import Override
 from tasks.data.cluster.state import UNMANAGED_TIMELINE, ClusterState
 from tasks.data.copies.containment import Purpose, contains
 from tasks.data.copies.data_copy import DataCopy
@@ -32,6 +32,7 @@ from tasks.data.copies.inventory import Inventory, explain_candidate
 from tasks.data.copies.loss import UnreadCopy
 from tasks.data.copies.survey import CopySurvey
 from tasks.data.snapshots.capture.data_dir_reader import DataDirReader
+from tasks.data.snapshots.catalog import Catalog
 from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.replay.log_tail import LogTail
 from tasks.errors import EtcdFlowsError, InputError, Refused, SnapshotDamaged, SnapshotError
@@ -87,15 +88,11 @@ def _build_choice_error(
 ) -> Refused:
     """The error that lists the candidates with the command that restores each; outvoted copies come last."""
     copies = sorted([*candidates, *inventory.outvoted], key=lambda copy: copy.is_outvoted)
-    restores = [run_step(explain_candidate(copy, inventory), build_restore_command(state, copy)) for copy in copies]
+    restores = [
+        run_step(explain_candidate(copy, inventory), state.restore_command(*copy.restore_options)) for copy in copies
+    ]
     message = f"it is not certain which data is the cluster's newest, since {reason}"
     return Refused(message).with_steps([NextStep("choose", "Choose the data to restore")], restores)
-
-
-def build_restore_command(state: ClusterState, copy: DataCopy) -> Command:
-    """Return the command that shows how a copy would be restored."""
-    overrides = ("--accept", Override.CORRUPT) if copy.has_corrupt_alarm else ()
-    return state.restore_command("--snapshot" if copy.is_stored else "--from-data-dir", copy.name, *overrides)
 
 
 def list_directories_to_read(inventory: Inventory) -> list[DataCopy]:
@@ -125,6 +122,11 @@ class RestoreSurvey:
     state: ClusterState
     copies: CopySurvey
     reader: DataDirReader
+
+    @classmethod
+    def start(cls, state: ClusterState, catalogs: Sequence[Catalog], scratch: Path) -> Self:
+        """Ask the members; see :meth:`CopySurvey.start`."""
+        return cls(state, CopySurvey.start(state, catalogs), DataDirReader(state.cluster, state.facts, scratch))
 
     @property
     def databases(self) -> tuple[Database, ...]:

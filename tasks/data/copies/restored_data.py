@@ -16,7 +16,7 @@ from tasks.data.copies.common_revision import (
 from tasks.data.copies.containment import Containment, Purpose, compare_copies, contains, is_enough
 from tasks.data.copies.data_copy import DataCopy
 from tasks.data.copies.hash_readers import HashReader, add_hashes_for, open_hash_reader
-from tasks.data.copies.host_copies import RunningMembers, read_running_members
+from tasks.data.copies.host_copies import RunningMembers
 from tasks.data.copies.inventory import Inventory
 from tasks.data.copies.loss import Loss, ServedBackup, UnreadCopy
 from tasks.data.copies.stored_copies import StoredCopies
@@ -106,8 +106,8 @@ def compare_named_source(
     Args:
         source_dir: The directory that the data is from; None if it is from elsewhere.
     """
-    members = read_running_members(state.cluster, state, state.views)
-    survey = CopySurvey(state.cluster, catalogs, members, state)
+    survey = CopySurvey.start(state, catalogs)
+    members = survey.members
     if source_dir:
         survey.read_dirs[source.copy_id] = source_dir
     survey.compare_members_with_stores()

@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import partial
+from typing import Self
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.copy_id import CopyId
@@ -22,6 +23,7 @@ from tasks.data.copies.host_copies import (
     add_directory_contents,
     describe_data_dirs,
     list_host_decisions,
+    read_running_members,
 )
 from tasks.data.copies.inventory import ClusterRevision, Inventory
 from tasks.data.copies.marks import (
@@ -98,6 +100,22 @@ class CopySurvey:
 
     def __post_init__(self) -> None:
         self.stored = list_stored_copies(self.catalogs)
+
+    @classmethod
+    def start(cls, state: ClusterState, catalogs: Sequence[Catalog] = (), *, has_hosts: bool = True) -> Self:
+        """Ask the members, after these catalogs were read.
+
+        Args:
+            has_hosts: False if the cluster file has only endpoints.
+        """
+        host_state = state if has_hosts else None
+        return cls(state.cluster, catalogs, read_running_members(state.cluster, host_state, state.views), host_state)
+
+    def find_heads_on_hosts(self) -> list[DataCopy]:
+        """Return the data directories that have writes which no other copy has, and which count."""
+        self.compare_members_with_stores()
+        self.warn_about_recording_errors()
+        return [head for head in self.take_inventory().heads if head.kind in ("directory", "prepared")]
 
     def take_inventory(self) -> Inventory:
         """Return the inventory of all copies, with all that was read of them so far. It reads nothing."""

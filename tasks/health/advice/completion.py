@@ -7,7 +7,6 @@ from tasks.base.messages import Message, Wording
 from tasks.base.next_steps import NextStep
 from tasks.base.output.units import format_size, format_time
 from tasks.data.cluster.disk_space import required_bytes_for_data
-from tasks.data.copies.missing_data import describe_missing_heads
 from tasks.health.advice.data import list_missing_data_restores
 from tasks.health.advice.evidence import Evidence
 from tasks.health.advice.membership import stop_members_left_behind
@@ -41,7 +40,7 @@ def complete_advice(evidence: Evidence, advice: Advice) -> Advice:
     # Unless a copy is newer, a member is rebuilt first, which loses nothing; that must not hide missing writes.
     rebuilds_member = not advice.flows.isdisjoint(JOIN_FLOWS)
     if (missing := evidence.missing_data) and rebuilds_member and not evidence.newer_copies:
-        advice = advice.with_details(describe_missing_heads(missing.heads, missing.serving))
+        advice = advice.with_details(missing.description)
         advice = advice.with_alternatives(*list_missing_data_restores(evidence, missing))
     return _add_prerequisites(evidence, stop_members_left_behind(evidence, advice))
 

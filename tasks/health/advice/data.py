@@ -11,14 +11,10 @@ from tasks.base.next_steps import NextStep, run_step
 from tasks.base.output.units import plural
 from tasks.data.cluster.state import ClusterState
 from tasks.data.copies import DataCopy, MissingData
-from tasks.data.copies.inventory import explain_head
 from tasks.data.copies.missing_data import (
     build_confirmation_command,
     build_key_comparison_command,
-    describe_missing_heads,
 )
-from tasks.data.copies.restore_choice import build_restore_command
-from tasks.data.copies.survey import may_have_been_restored_from
 from tasks.health.advice.evidence import Evidence
 from tasks.health.advice.model import Advice
 from tasks.health.advice.steps import (
@@ -152,8 +148,7 @@ def advise_on_missing_data(evidence: Evidence) -> Advice | None:
         return None
     cluster, heads, serving = evidence.cluster, missing.heads, missing.serving
     confirmation = run_step("If the cluster's data is right, confirm that", build_confirmation_command(cluster))
-    is_certain = serving is None or not all(may_have_been_restored_from(serving, head) for head in heads)
-    headline = f"{'DATA MISSING' if is_certain else 'DATA NOT VERIFIED'}: {describe_missing_heads(heads, serving)}."
+    headline = f"{'DATA MISSING' if missing.is_certain else 'DATA NOT VERIFIED'}: {missing.description}."
     comparisons = tuple(
         f"to see which keys of {head.name} the cluster lacks, without changing any: "
         + build_key_comparison_command(cluster, head.name)
@@ -172,18 +167,13 @@ def list_missing_data_restores(evidence: Evidence, missing: MissingData) -> list
     return _list_restores(evidence, missing.heads, missing)
 
 
-def explain_missing_copy(copy: DataCopy, missing: MissingData) -> str:
-    """Say why neither the cluster nor another copy that is offered stands in for this one."""
-    return explain_head(copy, [*missing.heads, *missing.outvoted, *filter(None, [missing.serving])])
-
-
 def _list_restores(evidence: Evidence, copies: Sequence[DataCopy], missing: MissingData) -> list[NextStep]:
     steps = []
     for copy in copies:
-        subject = f"{copy.name} ({explain_missing_copy(copy, missing)})"
+        subject = f"{copy.name} ({missing.explain(copy)})"
         if evidence.has_hosts:
             text = f"To REPLACE all of the cluster's data, which is stored first, with {subject}"
-            steps.append(run_step(text, build_restore_command(evidence.state, copy)))
+            steps.append(run_step(text, evidence.state.restore_command(*copy.restore_options)))
         elif copy.is_stored:
             text = f"To fetch {subject}, which you then restore on all members with etcdutl"
             steps.append(run_step(text, Command("snapshots fetch", copy.name, cluster=evidence.cluster)))

@@ -11,8 +11,6 @@ from tasks.data.cluster.member_ids import find_members_left_behind
 from tasks.data.cluster.state import UNMANAGED_TIMELINE, ClusterState
 from tasks.data.copies import MissingData
 from tasks.data.copies.missing_data import build_confirmation_command
-from tasks.data.copies.restore_choice import build_restore_command
-from tasks.health.advice.data import explain_missing_copy
 from tasks.health.advice.evidence import Evidence, Membership
 from tasks.health.advice.model import Advice
 from tasks.health.advice.network import describe_blocked_connections
@@ -124,7 +122,7 @@ def advise_on_newer_data(evidence: Evidence) -> Advice | None:
     serving = join_names(state.serving_members)
     headline = f"DATA MISSING: the cluster of {serving} serves clients, but lacks newer writes."
     missing = evidence.missing_data or MissingData(())
-    details = [f"newer: {copy.description}: {explain_missing_copy(copy, missing)}" for copy in copies]
+    details = [f"newer: {copy.description}: {missing.explain(copy)}" for copy in copies]
     if not copies:
         headline = f"DATA NOT VERIFIED: {serving} serves clients as a cluster without {join_names(left_out)}."
     if unlisted := [name for name in left_out if name not in state.quorum.membership_by_host]:
@@ -132,7 +130,8 @@ def advise_on_newer_data(evidence: Evidence) -> Advice | None:
     details.append(f"served now: revision {max(state.statuses[name].revision for name in state.serving_members)}")
 
     restores = [
-        run_step(f"To keep revision {copy.revision}, restore it", build_restore_command(state, copy)) for copy in copies
+        run_step(f"To keep revision {copy.revision}, restore it", state.restore_command(*copy.restore_options))
+        for copy in copies
     ]
     sources = [name for name in left_out if name in _list_restorable_members(state)]
     advice = Advice(headline, members=state.serving_members, details=tuple(details))

@@ -6,12 +6,12 @@
 from dataclasses import replace
 
 from tasks.base.config.cluster import Cluster
-from tasks.base.copy_id import CopyId
-from tasks.base.messages import NO_CLUSTER, Command, Message, Options, Wording
+from tasks.base.messages import Command, Message, Options, Wording
 from tasks.base.next_steps import NextStep, run_step
 from tasks.base.output.units import plural
 from tasks.base.overrides import Override
 from tasks.data.cluster import faults
+from tasks.data.cluster.commands import build_salvage_command
 from tasks.data.cluster.fencing import describe_fencing, list_addresses, members_outside_cluster_file
 from tasks.data.cluster.state import ClusterState
 from tasks.errors import StoreElsewhere, join_remedies
@@ -281,13 +281,6 @@ def _list_salvage_steps(evidence: Evidence) -> list[NextStep]:
         # Hosts report whole seconds: a write in the backup's own second may be later than the backup.
         and facts.data_dir.database_written >= int(backup.as_of)
     ]
-
-
-def build_salvage_command(state: ClusterState, name: str) -> Command:
-    """Return the command that salvages the data directory which a member uses."""
-    source, cluster = CopyId.of_directory(name, state.facts[name].data_dir.path), state.cluster
-    target = f"{cluster.name}-{name}-salvaged.db"
-    return Command("salvage", source, target, "--cluster", cluster.cli_argument, cluster=NO_CLUSTER)
 
 
 def list_other_sources(state: ClusterState, fallback: str) -> tuple[list[NextStep], list[NextStep]]:

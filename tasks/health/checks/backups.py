@@ -10,8 +10,7 @@ from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.promises import CAN_BE_RESTORED, HAS_DATA, IS_BACKED_UP
 from tasks.base.output.units import format_time
 from tasks.base.run import task
-from tasks.data.copies import ClusterComparison, list_reported_lost_keys
-from tasks.data.copies.missing_data import describe_missing_heads, list_pin_reminders
+from tasks.data.copies import ClusterComparison, list_pin_reminders, list_reported_lost_keys
 from tasks.data.snapshots.backup_age import max_backup_age_seconds
 from tasks.data.snapshots.capture.withheld_uploads import list_withheld_stores
 from tasks.data.snapshots.catalog import Catalog, UnusableNewerData, extend_entry_to_last_change
@@ -67,7 +66,7 @@ def compare_with_copies(observation: Observation) -> ClusterComparison:
 def _comparison_findings(observation: Observation) -> Iterator[Finding]:
     missing, findings, recording_errors = compare_with_copies(observation)
     if missing:
-        yield Finding.error(describe_missing_heads(missing.heads, missing.serving))
+        yield Finding.error(missing.description)
     yield from list_pin_reminders(observation.cluster, observation.catalogs)
     yield from findings
     for error in recording_errors:

@@ -3,7 +3,6 @@
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 from typing import NamedTuple
 
 from tasks.base.config.cluster import Cluster
@@ -23,8 +22,7 @@ from tasks.data.cluster.hashes import (
     has_equal_hashes,
 )
 from tasks.data.cluster.state import ClusterState
-from tasks.data.copies.common_revision import search_common_revision
-from tasks.data.copies.host_copies import read_running_members
+from tasks.data.copies import CopySurvey
 from tasks.errors import EtcdFlowsError, PkiError
 from tasks.health.advice.data import COMPARE_KEYS
 from tasks.health.advice.evidence import DataDifference, DataSide
@@ -76,22 +74,16 @@ def compare_members(observation: Observation) -> DataCheck:
 
 def _find_sides(state: ClusterState, hashes: HashesByMember) -> list[DataSide]:
     """Group the members by their hashes. Where the histories have parted takes many more, so only for small data."""
-    members = replace(read_running_members(state.cluster, state, state.views), are_hashes_required=False)
+    members = replace(CopySurvey.start(state).members, are_hashes_required=False)
     revisions = {name: members.statuses.get(name, state.statuses[name]).revision for name in hashes}
     names_by_hash = dict[HashKV, list[str]]()
     for name in sorted(hashes, key=lambda name: (-revisions[name], name)):
         names_by_hash.setdefault(hashes[name], []).append(name)
 
-    def find_common_revision(name: str, other_name: str) -> int:
-        if not {name, other_name} <= members.statuses.keys():
-            return 0
-        read_hash, read_other_hash = partial(members.read_hash, name), partial(members.read_hash, other_name)
-        return search_common_revision(read_hash, read_other_hash, min(revisions[name], revisions[other_name])) or 0
-
     sides = []
     for names in names_by_hash.values():
         other_names = [others[0] for others in names_by_hash.values() if others != names]
-        common_revision = max(find_common_revision(names[0], other_name) for other_name in other_names)
+        common_revision = max(members.find_common_revision(names[0], other_name) for other_name in other_names)
         sides.append(DataSide(tuple(names), revisions[names[0]], common_revision))
     return sides
 

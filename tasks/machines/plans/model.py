@@ -359,7 +359,7 @@ class Outcome:
         stored_data_dirs: What has become of single members' data directories, by the member's name.
         data_dir_snapshots: Ids of the snapshots of all data directories that were stored; a host may have several.
         source_snapshot: Id of the snapshot in which a restore has stored the member's data that it restores.
-        loss: That of a restore (:class:`tasks.data.copies.Loss`); None until the previous directories were read.
+        loss: That of a restore (:class:`tasks.data.copies.loss.Loss`); None until the previous directories were read.
         storage_error: Why these directories are not all stored; empty if they are.
         failed_hooks: Why hooks failed that did not end the run, by name.
         failed_api_servers: Why API servers do not work after a restore, by the name of their host.

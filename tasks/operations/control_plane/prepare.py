@@ -17,6 +17,7 @@ from tasks.base.run import task
 from tasks.base.untrusted_input import ForeignText, build_validated, translate_parse_errors
 from tasks.data.cluster.fencing import members_outside_cluster_file
 from tasks.data.cluster.state import ClusterState
+from tasks.data.copies import RestoreSource
 from tasks.data.kubernetes.encryption import sample_stored_values
 from tasks.data.kubernetes.stored_keys import StoredKeys, find_stored_keys
 from tasks.data.kubernetes.webhooks import list_webhook_remedies, read_webhook_configurations
@@ -39,7 +40,6 @@ from tasks.machines.ssh.errors import is_transient_host_error
 from tasks.machines.ssh.shell import FileWrite, Shell, open_shell
 from tasks.operations.control_plane.record import ControlPlaneRecord, find_unfinished_nodes
 from tasks.operations.restore.model import RestoreRequest
-from tasks.operations.restore.source import RestoreSource
 
 
 class LostControlPlane:

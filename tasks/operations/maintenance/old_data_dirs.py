@@ -20,9 +20,13 @@ from tasks.base.run import task
 from tasks.base.untrusted_input import translate_parse_errors
 from tasks.data.cluster.readable_snapshots import plan_opening
 from tasks.data.cluster.state import ClusterState
-from tasks.data.copies import SAFETY_SNAPSHOT_KEEP_DAYS, is_directory_stored, preserve_given_up_dir
-from tasks.data.copies.missing_data import describe_missing_heads
-from tasks.data.copies.old_directories import find_heads_on_hosts
+from tasks.data.copies import (
+    SAFETY_SNAPSHOT_KEEP_DAYS,
+    CopySurvey,
+    MissingData,
+    is_directory_stored,
+    preserve_given_up_dir,
+)
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry
 from tasks.data.snapshots.repository import open_repository
 from tasks.errors import Refused
@@ -132,8 +136,8 @@ def _check_no_head_among(
     locations = {
         CopyId.of_directory(name, old_dir.path) for name, host_dirs in old_dirs.items() for old_dir in host_dirs
     }
-    if heads := [head for head in find_heads_on_hosts(state, catalogs) if head.name in locations]:
-        raise Refused(describe_missing_heads(heads), remedy=Command("check-cluster", cluster=state.cluster))
+    if heads := [head for head in CopySurvey.start(state, catalogs).find_heads_on_hosts() if head.name in locations]:
+        raise Refused(MissingData(tuple(heads)).description, remedy=Command("check-cluster", cluster=state.cluster))
 
 
 def list_old_data_dirs(shell: Shell, facts: HostFacts) -> tuple[OldDataDir, ...]:

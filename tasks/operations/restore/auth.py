@@ -13,7 +13,7 @@ from tasks.base.overrides import Override
 from tasks.data.copies import AuthLoss
 from tasks.errors import Refused
 from tasks.machines.etcd.members import UNUSED_AUTH, AuthStatus
-lazy from tasks.operations.restore.source import RestoreSource
+lazy from tasks.data.copies import RestoreSource
 
 AuthPlace = Literal["member", "directory", "snapshot", "damaged-snapshot", "changes"]
 

@@ -16,12 +16,19 @@ from tasks.data.cluster.faults import find_ended_members, find_silent_members, u
 from tasks.data.cluster.fencing import check_old_members_fenced, members_outside_cluster_file, unfenced_members_error
 from tasks.data.cluster.member_probe import describe_refused_handshakes, try_handshakes
 from tasks.data.cluster.state import ClusterState, dead_host_args
+from tasks.data.copies import RestoreSource, SnapshotChoice
 from tasks.data.snapshots.catalog import check_snapshot_listed
 from tasks.data.snapshots.format.manifest import is_name_of_snapshot
 from tasks.data.snapshots.repository import read_repository
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores, run_on_stores
 from tasks.data.snapshots.stores.manifests import list_manifest_ids
-from tasks.errors import EtcdFlowsError, InputError, Refused, StoreError, raise_if_errors
+from tasks.errors import (
+    EtcdFlowsError,
+    InputError,
+    Refused,
+    StoreError,
+    raise_if_errors,
+)
 from tasks.health.advice.live import diagnose_cluster
 from tasks.health.checks.restart import foreign_setup_errors
 from tasks.machines.hosts.facts import HostFacts
@@ -39,11 +46,9 @@ from tasks.machines.releases.etcd_versions import (
 )
 from tasks.machines.timelines import rules
 from tasks.operations.restore.contents import corrupt_snapshot_errors
-from tasks.operations.restore.fetch_source import check_store_configured
 from tasks.operations.restore.hooks import check_hook_secrets
 from tasks.operations.restore.login import missing_login_errors
-from tasks.operations.restore.model import Restore, RestoreRequest, SnapshotChoice
-from tasks.operations.restore.source import RestoreSource
+from tasks.operations.restore.model import Restore, RestoreRequest
 from tasks.operations.shared_steps.host_checks import disk_space_errors, host_ownership_errors
 
 #: How long the search for a typo waits for a store after another one has responded; the restore waits for it again.
@@ -333,3 +338,14 @@ def _version_errors(
         yield Refused(
             message, remedy=Message(f"to restore it with etcd {version}: ", Options("--accept", Override.OTHER_VERSION))
         )
+
+
+def check_store_configured(cluster: Cluster, choice: SnapshotChoice) -> None:
+    """Check that the cluster file has the store that is needed, before any host is contacted.
+
+    Raises:
+        InputError: It has no such store, or none at all.
+    """
+    if choice.snapshot or choice.store:
+        with open_cluster_stores(cluster, choice.store):
+            pass

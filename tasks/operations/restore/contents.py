@@ -16,6 +16,7 @@ from tasks.base.messages import Message, Options, Wording
 from tasks.base.output.keys import format_key
 from tasks.base.output.units import format_duration, format_size, plural
 from tasks.base.overrides import Override
+from tasks.data.copies import RestoreSource
 from tasks.data.snapshots.database import DatabaseContents, DatabaseEdits, DatabaseLease
 from tasks.data.snapshots.segments.rebuild import FALLBACK_LEASE_TTL_SECONDS
 from tasks.errors import Refused
@@ -23,7 +24,6 @@ from tasks.machines.etcd.quota import QUOTA_FULL_RATIO, is_database_full
 from tasks.operations.restore.auth import PreviousAuth
 from tasks.operations.restore.login import describe_login_difference, plan_login_user
 from tasks.operations.restore.model import RestoredData
-from tasks.operations.restore.source import RestoreSource
 
 #: Seconds: leases up to this TTL are revoked by default; longer ones may protect data.
 SHORT_LEASE_TTL_SECONDS = 7200

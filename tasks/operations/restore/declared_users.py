@@ -30,13 +30,13 @@ from tasks.data.clients.issued_certificates import read_issued_certificates
 from tasks.data.clients.stored_users import StoredUsers, encode_auth_buckets, read_stored_users
 from tasks.data.clients.user_steps import describe_locked_out_certificates, list_user_notes, list_user_steps
 from tasks.data.cluster.state import ClusterState
+from tasks.data.copies import RestoreSource
 from tasks.data.snapshots.database.bolt_file import BoltFile, BoltItem
 from tasks.machines.etcd.users import AuthSetup, PasswordMatch
 from tasks.machines.hosts.history_file import list_host_histories
 from tasks.operations.restore.auth import PreviousAuth
 from tasks.operations.restore.login import hash_password, matches_hash
 from tasks.operations.restore.previous_auth import read_previous_users
-from tasks.operations.restore.source import RestoreSource
 
 
 class RestoredUsers(NamedTuple):

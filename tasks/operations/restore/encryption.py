@@ -7,6 +7,7 @@ from tasks.base.config.cluster import Host
 from tasks.base.messages import Message, Options
 from tasks.base.overrides import Override
 from tasks.data.cluster.state import ClusterState
+from tasks.data.copies import RestoreSource
 from tasks.data.kubernetes.api_server import find_api_servers
 from tasks.data.kubernetes.encryption import (
     IDENTITY,
@@ -19,7 +20,6 @@ from tasks.data.kubernetes.encryption import (
 from tasks.errors import Refused, raise_if_errors
 from tasks.machines.parallel import in_thread, run_on_hosts
 from tasks.machines.ssh.shell import open_shell
-from tasks.operations.restore.source import RestoreSource
 
 
 def check_api_servers_can_decrypt(

@@ -2,11 +2,11 @@
 
 from collections.abc import Iterable
 
+from tasks.data.copies import RestoreSource
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.timelines.host_timelines import get_data_dir_timeline
 from tasks.machines.timelines.record import Timeline
 from tasks.operations.restore.contents import REVOKED_TTL_BY_LEASE_OPTION
-from tasks.operations.restore.source import RestoreSource
 
 #: Seconds: a member's data is fresh if it was last written within this time.
 FRESH_DATA_SECONDS = 15 * 60

@@ -13,11 +13,11 @@ import bcrypt
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.hosts import ClientLogin
 from tasks.base.config.secrets import Secret
+from tasks.data.copies import RestoreSource
 from tasks.data.snapshots.database import DatabaseContents, PasswordUser
 from tasks.errors import Refused
 from tasks.machines.etcd.errors import ADD_LOGIN_REMEDY
 from tasks.machines.etcd.users import MAX_PASSWORD_BYTES
-from tasks.operations.restore.source import RestoreSource
 
 _SALT_BYTES = 16
 _SALT_PREFIX = b"$2a$10$"  # the variant of Go's bcrypt, and etcd's default --bcrypt-cost

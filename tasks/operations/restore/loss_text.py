@@ -19,7 +19,6 @@ from tasks.data.copies import (
     UnreadCopy,
     UnreadReason,
 )
-from tasks.data.snapshots.replay.log_tail import LoggedChange
 from tasks.machines.timelines.record import MIN_REVISION_BUMP
 from tasks.operations.restore.contents import describe_leased_keys
 
@@ -172,14 +171,10 @@ def _describe_logged_writes(writes: LoggedWrites) -> str:
         text += " not applied, since " + _LOG_OBSTACLES[writes.obstacle].format(name=writes.obstacle_name)
     else:
         text += " restored, too"
-    changes = [_describe_change(change) for change in writes.changes[:_MAX_LISTED_CHANGES]]
+    changes = [f"{_ACTIONS[change.action]} {format_key(change.key)}" for change in writes.changes[:_MAX_LISTED_CHANGES]]
     if unlisted_count := len(writes.changes) - len(changes):
         changes.append(f"and {unlisted_count} more")
     return f"{text}: {', '.join(changes) or 'changes of leases, users or roles'}"
-
-
-def _describe_change(change: LoggedChange) -> str:
-    return f"{_ACTIONS[change.action]} {format_key(change.key)}"
 
 
 def _describe_doubts(loss: Loss, unknown: Iterable[UnreadCopy]) -> Iterator[str]:

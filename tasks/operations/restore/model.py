@@ -8,13 +8,12 @@ from functools import cached_property
 from pathlib import Path
 
 from tasks.base.config.cluster import Cluster, Host
-from tasks.base.config.recovery_target import RECOVERY_TARGET_PREFIXES
 from tasks.base.copy_id import CopyId
 from tasks.base.messages import Command, Message, Options, Wording
 from tasks.base.run import current_run
 from tasks.data.cluster.disk_space import required_bytes_for_data
 from tasks.data.cluster.state import ClusterState
-from tasks.data.copies import Loss
+from tasks.data.copies import Loss, RestoreSource, SnapshotChoice
 from tasks.data.snapshots.database import Database
 from tasks.data.snapshots.format.manifest import is_snapshot_id
 from tasks.errors import Refused
@@ -27,7 +26,6 @@ from tasks.machines.timelines import rules
 from tasks.machines.timelines.host_timelines import get_state_file, known_timeline_numbers
 from tasks.machines.timelines.record import StateFile, Timeline, timeline_data_dir
 from tasks.operations.restore.auth import PreviousAuth
-from tasks.operations.restore.source import RestoreSource
 from tasks.operations.shared_steps.first_timeline import (
     ClusterIdentity,
     FirstTimeline,
@@ -97,37 +95,6 @@ class RestoredData:
     def data_dir(self, host: Host) -> str:
         """The new data directory on a host."""
         return timeline_data_dir(host, self.timeline_number)
-
-
-@dataclass(frozen=True)
-class SnapshotChoice:
-    """The data to restore, as the operator specifies it.
-
-    Args:
-        snapshot: ``latest``, ``before TIME``, an id or its first characters; empty for the newest data anywhere.
-        file: Database file on the worker, instead of a snapshot.
-        store: Use only this store; empty for all.
-        data_dir: Data directory to use instead of a snapshot: ``HOST:PATH``, or a path on the worker.
-        option: Name of the option for a snapshot on the command line.
-        is_data_lost: Whether no host has the data in use any more. ``latest`` may then be a safety snapshot.
-    """
-
-    snapshot: str = ""
-    file: str = ""
-    store: str = ""
-    data_dir: str = ""
-    option: str = "--snapshot"
-    is_data_lost: bool = False
-
-    @property
-    def is_explicit(self) -> bool:
-        """Whether the operator has named the data."""
-        return bool(self.snapshot or self.file or self.data_dir)
-
-    @property
-    def is_point_in_time(self) -> bool:
-        """Whether the operator has named a time or a revision, so that only the stores show which snapshot is meant."""
-        return self.snapshot.startswith(("before ", *RECOVERY_TARGET_PREFIXES))
 
 
 @dataclass(frozen=True)

@@ -15,18 +15,23 @@ from tasks.base.local.scratch import translate_write_errors
 from tasks.base.output.progress import report_if_slow, report_phase
 from tasks.base.overrides import Override
 from tasks.base.run import task
-from tasks.data.cluster.fencing import members_outside_cluster_file
 from tasks.data.cluster.inspect import refresh_state
 from tasks.data.cluster.member_status import get_current_statuses, hosts_with_running_member
 from tasks.data.cluster.state import ClusterState
-from tasks.data.copies import Loss, UnreadCopy, UnreadReason
-from tasks.data.copies.restored_data import compare_named_source
+from tasks.data.copies import (
+    Loss,
+    RestoreSource,
+    compare_approved_source,
+    fetch_source,
+    select_restore_source,
+)
 from tasks.data.kubernetes.api_server import find_api_servers
 from tasks.data.snapshots.database import Database, DatabaseEdits
 from tasks.data.snapshots.database.contents import append_checksum, edit_database
 from tasks.data.snapshots.database.excerpt import write_excerpt
 from tasks.data.snapshots.segments.rebuild import write_compacted_copy
 from tasks.errors import EtcdFlowsError
+from tasks.health.advice.restore import list_other_sources
 from tasks.machines.etcd.connect import connect_member
 from tasks.machines.etcd.connection import REQUEST_TIMEOUT_SECONDS
 from tasks.machines.hosts.facts import HostFacts
@@ -48,14 +53,11 @@ from tasks.operations.restore.contents import (
 )
 from tasks.operations.restore.declared_users import plan_restored_users
 from tasks.operations.restore.encryption import check_api_servers_can_decrypt
-from tasks.operations.restore.fetch_source import fetch_source
 from tasks.operations.restore.hooks import select_hooks
 from tasks.operations.restore.leases import choose_revoked_ttl
 from tasks.operations.restore.model import Restore, RestoredData, RestoreRequest
 from tasks.operations.restore.previous_auth import find_previous_auth, find_serving_auth
 from tasks.operations.restore.revision_bump import compute_revision_bump
-from tasks.operations.restore.select_source import compare_approved_source, select_restore_source
-from tasks.operations.restore.source import RestoreSource
 
 
 @task("fetch-snapshot")
@@ -69,7 +71,7 @@ def fetch_restore_source(state: ClusterState, request: RestoreRequest, scratch: 
         SnapshotError: The data can't be read.
     """
     choice = request.source_to_fetch
-    source = select_restore_source(state, choice, request.accept, scratch)
+    source = select_restore_source(state, choice, request.accept, scratch, list_other_sources)
     if choice.is_explicit and not request.choice.is_explicit:
         return compare_approved_source(state, source, scratch)
     return source
@@ -112,7 +114,9 @@ def prepare_restore(state: ClusterState, source: RestoreSource, request: Restore
     if cluster.clients is None:  # otherwise, the restore enables authentication in any data
         check_auth_stays_enabled(previous_auth, source, request.accept, request.choice.option)
 
-    loss = Loss() if request.clone else _compare_source(state, source, request)
+    loss = Loss() if request.clone else source.compute_loss(state, creates_cluster=request.creates_cluster)
+    # A restore of the newest data is rolled back if there are later writes.
+    loss = replace(loss, has_later_writes=bool(state.views) and request.choice.is_explicit and not request.clone)
     members = _select_members(state, request)
     names = [host.name for host in members.hosts if host.name not in state.lost_hosts]  # its user may have been deleted
     planned_at = request.approval_asked_at or time.time()
@@ -208,30 +212,6 @@ def _select_members(state: ClusterState, request: RestoreRequest) -> Cluster:
     if rules.has_split_brain_risk(state.observed) and not request.creates_cluster:
         return state.cluster.with_only_hosts(state.facts)
     return state.cluster
-
-
-def _compare_source(state: ClusterState, source: RestoreSource, request: RestoreRequest) -> Loss:
-    """Compare the data with the other copies, unless that was done to choose it."""
-    others, source_dir = source.others, source.original if source.original.listing else None
-    loss = others.loss or compare_named_source(state, source.in_timeline, source.database, others.catalogs, source_dir)
-    if request.creates_cluster:  # what its hosts lack says nothing about members on other machines
-        names = [member.name for member in others.members if member.name] or ["the previous members"]
-        are_reinstalled = others.members and not members_outside_cluster_file(state.cluster, others.members)
-        reason: UnreadReason = "no-data" if are_reinstalled and not request.clone else "not-read"
-        loss = replace(loss, required_hosts=(), unread=tuple(UnreadCopy(name, reason) for name in names))
-    unread_stores = [UnreadCopy(name, "store") for name in others.unread_stores]
-    unread_stores += dict.fromkeys(UnreadCopy(error.store, "unusable") for error in others.unusable_data)
-    if source.last_writes:
-        unread_logs = list(source.last_writes.unread_logs)
-        loss = replace(loss, logged=source.last_writes.logged)
-    else:  # only a leader tells a member that its last entries are committed
-        copies = [copy for copy in loss.compared if copy.host and copy.host not in state.views]
-        unread_logs = [UnreadCopy(copy.name, "log-not-read") for copy in copies if copy.name != source.name]
-    return replace(
-        loss.updated_with((), [*unread_logs, *unread_stores]),
-        # A restore of the newest data is rolled back if there are later writes.
-        has_later_writes=bool(state.views) and request.choice.is_explicit,
-    )
 
 
 def _define_timeline(

@@ -13,6 +13,7 @@ from tasks.base.messages import Message
 from tasks.base.output.progress import emit
 from tasks.data.clients.stored_users import StoredUsers, read_stored_users
 from tasks.data.cluster.state import ClusterState, data_dir_timeline_number, unmanaged_timeline_number
+from tasks.data.copies import RestoreSource
 from tasks.data.snapshots.capture.remote_database import open_remote_database
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry
 from tasks.data.snapshots.database.bolt_file import BoltFile
@@ -24,7 +25,6 @@ from tasks.machines.hosts.data_dir_files import MEMBER_DB_PATH
 from tasks.machines.parallel import in_thread, run_on_hosts
 from tasks.machines.ssh.shell import open_shell
 from tasks.operations.restore.auth import PreviousAuth, select_newest_auth
-from tasks.operations.restore.source import RestoreSource
 from tasks.operations.restore.stored_auth import find_newest_snapshot, read_auth_of_changes, select_stored_auth
 
 

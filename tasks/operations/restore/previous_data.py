@@ -22,6 +22,7 @@ from tasks.base.output.progress import emit
 from tasks.base.overrides import Override
 from tasks.data.cluster.needs import check_any_store_accepts_objects
 from tasks.data.cluster.safety_snapshot import (
+    PREVIOUS_DATA_REASON,
     not_stored_error,
     plan_final_backup,
     store_or_save_snapshot,
@@ -29,15 +30,7 @@ from tasks.data.cluster.safety_snapshot import (
 )
 from tasks.data.cluster.state import ClusterState, data_dir_timeline_number, unmanaged_timeline_number
 from tasks.data.copies import DataCopy, Loss, Replacement, RestoredOrigin, UnreadCopy
-from tasks.data.copies.preserve import preserve_database
-from tasks.data.copies.previous_dirs import (
-    PREVIOUS_DATA_REASON,
-    describe_interrupted_replacement,
-    group_equal_members,
-    store_previous_data_dirs,
-)
 from tasks.data.snapshots.database import Database
-from tasks.data.snapshots.format.manifest import SnapshotKind
 from tasks.errors import EtcdFlowsError, InputError, PkiError, StoreError, raise_if_errors
 from tasks.health.advice.evidence import Evidence
 from tasks.machines.etcd.startup import MEMBER_DISK_OVERHEAD_BYTES
@@ -192,7 +185,7 @@ def check_previous_data_can_be_stored(restore: Restore, context: RunContext) -> 
         check_any_store_accepts_objects(cluster)
         sizes = [
             _measure_data_dir(cluster.host(first.host), current_paths.get(first, first.path))
-            for first, *_ in group_equal_members(directories, restore.loss)
+            for first, *_ in restore.loss.group_equal_members(directories)
         ]
         # All copies, and one more for the temporary member.
         with local_scratch_directory(needed=sum(sizes) + max(sizes, default=0) + MEMBER_DISK_OVERHEAD_BYTES):
@@ -236,23 +229,15 @@ def store_source(restore: Restore, context: RunContext) -> None:
 
     If that fails, only warn: the restore changes no existing directory, and gives the data to every host.
     """
-    state, source, number = restore.state, restore.data.source, restore.data.timeline_number
-    database = source.original
-    if database.listing is None:
-        database = replace(database, timeline=state.find_timeline(source.timeline))
-    kind: SnapshotKind = "safety" if database.has_whole_log else "imported"
+    host = restore.data.source.original.host
     try:
-        reason = "the data that was restored"
-        context.outcome.source_snapshot = preserve_database(state, database, reason, kind, superseded_by=number)
+        context.outcome.source_snapshot = restore.data.source.preserve(restore.state, restore.data.timeline_number)
     except (StoreError, InputError, PkiError) as error:
         emit("warning", Message("the data is restored without being stored as a snapshot: ", error.message))
     source_dir, directories = find_kept_source_dir(restore), list_data_dirs_to_store(restore)
     # Otherwise, the note is removed when the host's other directories are stored.
-    if source_dir and database.host not in {
-        *context.outcome.lost_hosts,
-        *(directory.host for directory in directories),
-    }:
-        _remove_note(database.host, context)
+    if source_dir and host not in {*context.outcome.lost_hosts, *(directory.host for directory in directories)}:
+        _remove_note(host, context)
 
 
 def plan_note(state: ClusterState, host: Host, directories: Collection[CopyId]) -> Step | None:
@@ -290,7 +275,7 @@ def plan_rest_of_interrupted_restore(state: ClusterState, accept: Collection[str
     directories = list_unstored_data_dirs(state)
     if not directories:
         return []
-    replacement = describe_interrupted_replacement(state, directories)
+    replacement = Replacement.from_interrupted_restore(state, directories)
     return [
         plan_previous_data_storage(state, directories, replacement, accept),
         plan_final_backup(state, "the restore"),
@@ -308,7 +293,7 @@ def _store_and_clear_notes(
     reachable = [directory for directory in directories if directory.host not in outcome.lost_hosts]
     unreachable = [UnreadCopy(directory, "unreachable") for directory in directories if directory not in reachable]
     loss = add_member_snapshots(replacement.loss, outcome).updated_with((), unreachable)
-    outcome.loss, errors = store_previous_data_dirs(state, reachable, replace(replacement, loss=loss))
+    outcome.loss, errors = replace(replacement, loss=loss).preserve(state, reachable)
     try:
         raise_if_errors(errors)
     except EtcdFlowsError as error:

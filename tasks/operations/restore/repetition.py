@@ -17,6 +17,7 @@ from tasks.base.run import task
 from tasks.base.untrusted_input import to_printable_text
 from tasks.data.cluster.faults import usable_timelines
 from tasks.data.cluster.state import ClusterState
+from tasks.data.copies import RestoreSource, SnapshotChoice
 from tasks.data.snapshots.database import DatabaseContents
 from tasks.data.snapshots.format.manifest import is_name_of_snapshot
 from tasks.errors import EtcdFlowsError, Refused
@@ -29,10 +30,9 @@ from tasks.machines.timelines import rules
 from tasks.machines.timelines.record import Timeline, TimelineSource
 from tasks.operations.restore.contents import list_revoked_leases
 from tasks.operations.restore.leases import get_repeated_revoked_ttl
-from tasks.operations.restore.model import RestoreRequest, SnapshotChoice
+from tasks.operations.restore.model import RestoreRequest
 from tasks.operations.restore.prepare import fetch_source_of
 from tasks.operations.restore.previous_data import add_unfinished_restore
-from tasks.operations.restore.source import RestoreSource
 
 
 def is_created_from_snapshot(state: ClusterState, owner: Cluster, request: RestoreRequest) -> bool:

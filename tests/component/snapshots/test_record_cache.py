@@ -12,6 +12,7 @@ import pytest
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.snapshots import RetentionSettings, SigningSettings
 from tasks.base.run import Run
+from tasks.data.copies.restore_source import SnapshotChoice
 from tasks.data.snapshots.catalog import Catalog
 from tasks.data.snapshots.format.manifest import Manifest, manifest_key
 from tasks.data.snapshots.format.marks import Pin, write_mark
@@ -22,7 +23,6 @@ from tasks.errors import InputError, StoreError
 from tasks.operations.backup.pruning import review_stores
 from tasks.operations.backup.verification import read_stores
 from tasks.operations.restore import checks
-from tasks.operations.restore.model import SnapshotChoice
 from tests.support.s3.proxy import FaultProxy
 from tests.support.snapshots.samples import sample_cluster
 from tests.support.snapshots.store_builder import (

@@ -17,6 +17,8 @@ from tasks.base.config.current_cluster import use_cluster
 from tasks.base.config.snapshots import RetentionSettings
 from tasks.base.local.state_dir import cluster_state_dir
 from tasks.data.cluster.authority import recover_ca
+from tasks.data.copies.fetch_source import fetch_source
+from tasks.data.copies.restore_source import SnapshotChoice
 from tasks.data.snapshots.bundle.search import find_recovery_bundle
 from tasks.data.snapshots.format.age_keys import load_decryption_keys, load_encryption_keys
 from tasks.data.snapshots.format.marks import FailedDrill, write_mark
@@ -29,8 +31,6 @@ from tasks.machines.pki.authority import load_ca
 from tasks.operations.backup.object_removal import RemoveStoreObjects
 from tasks.operations.backup.resume_point import ResumePoint, find_resume_point
 from tasks.operations.backup.snapshot_removal import plan_prune, review_retention
-from tasks.operations.restore.fetch_source import fetch_source
-from tasks.operations.restore.model import SnapshotChoice
 from tests.lab.releases import VERSIONS
 from tests.lab.system import wait_until
 from tests.support.etcd.loopback import CLI, NAMES, LoopbackCluster, run_loopback_cluster

@@ -11,11 +11,12 @@ from tasks.base.copy_id import CopyId
 from tasks.data.cluster.state import ClusterState
 from tasks.data.copies.data_copy import DataCopy
 from tasks.data.copies.loss import Loss
+from tasks.data.copies.restore_source import SnapshotChoice
 from tasks.machines.hosts.facts import DataDirProcess, FileFact, HostFacts
 from tasks.machines.hosts.kinds.own_setup import MANAGED_FILE_HEADER
 from tasks.machines.timelines import rules
 from tasks.machines.timelines.record import TimelineSource, new_timeline
-from tasks.operations.restore.model import Restore, RestoredData, RestoreRequest, SnapshotChoice
+from tasks.operations.restore.model import Restore, RestoredData, RestoreRequest
 from tests.support.config import etcd_specs
 from tests.support.members.member_facts import CURRENT_TIMELINE, Condition, make_cluster_state
 from tests.support.restore.sources import change_source, make_source

@@ -7,6 +7,8 @@ from typing import Any
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.copy_id import CopyId
+from tasks.data.copies.fetch_source import fetch_source
+from tasks.data.copies.restore_source import RestoreSource, SnapshotChoice
 from tasks.data.snapshots.database.bolt_file import BoltEditor
 from tasks.data.snapshots.database.contents import DatabaseContents, DatabaseDigest, append_checksum
 from tasks.data.snapshots.database.file import Database
@@ -14,9 +16,7 @@ from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.machines.etcd.members import HashKV
 from tasks.machines.timelines.record import TimelineSource as Origin
 from tasks.machines.timelines.record import new_timeline
-from tasks.operations.restore.fetch_source import fetch_source
-from tasks.operations.restore.model import RestoredData, SnapshotChoice
-from tasks.operations.restore.source import RestoreSource
+from tasks.operations.restore.model import RestoredData
 from tests.support.config import etcd_specs as specs
 from tests.support.snapshots.etcd_tools import create_empty_database
 from tests.support.snapshots.segments import make_changes

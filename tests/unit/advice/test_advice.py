@@ -11,6 +11,7 @@ import pytest
 from tasks.data.cluster.member_ids import find_unstarted_founders
 from tasks.data.cluster.quorum import Quorum
 from tasks.data.cluster.state import ClusterState, build_cluster_state
+from tasks.data.copies.restore_source import SnapshotChoice
 from tasks.errors import InputError, StoreError
 from tasks.health.advice.diagnoses import diagnose
 from tasks.health.advice.evidence import Evidence, NewestBackup
@@ -23,7 +24,7 @@ from tasks.machines.install.unmanaged import required_data_owner
 from tasks.machines.timelines import rules
 from tasks.operations.bootstrap.phases import plan_start_stopped_members
 from tasks.operations.restore import checks
-from tasks.operations.restore.model import RestoreRequest, SnapshotChoice
+from tasks.operations.restore.model import RestoreRequest
 from tests.support.members.join_plans import plan_join_of
 from tests.support.members.member_facts import (
     BASIC_CONDITIONS,

@@ -4,7 +4,7 @@ import pytest
 
 from tasks.base.copy_id import CopyId
 from tasks.data.copies.data_copy import DataCopy
-from tasks.data.copies.missing_data import describe_missing_heads
+from tasks.data.copies.missing_data import MissingData
 
 RESTORED_BY_HAND = DataCopy(CopyId("current"), "backup", "new-cluster", 1, 50, 0.0)
 OLDER = DataCopy(CopyId("older"), "backup", "old-cluster", 1, 20, 0.0)
@@ -24,4 +24,4 @@ NEWER = DataCopy(CopyId("newer"), "backup", "other-cluster", 1, 80, 0.0)
     ids=["older", "newer", "both"],
 )
 def test_a_copy_that_may_have_been_restored_is_not_called_missing(heads: list[DataCopy], statement: str) -> None:
-    assert describe_missing_heads(heads, RESTORED_BY_HAND).startswith(f"the cluster {statement}: ")
+    assert MissingData(tuple(heads), RESTORED_BY_HAND).description.startswith(f"the cluster {statement}: ")

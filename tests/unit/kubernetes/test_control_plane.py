@@ -6,12 +6,13 @@ from typing import Any
 
 import pytest
 
+from tasks.data.copies.restore_source import SnapshotChoice
 from tasks.errors import InputError
 from tasks.machines.hosts.control_plane_files import ControlPlaneFiles, list_input_files
 from tasks.machines.hosts.node_files import choose_endpoint, render_manifests, render_node_files
 from tasks.machines.hosts.static_pods import StaticPod, parse_static_pod
 from tasks.operations.control_plane.prepare import NodeFacts, check_control_plane_request, new_node_errors
-from tasks.operations.restore.model import RestoreRequest, SnapshotChoice
+from tasks.operations.restore.model import RestoreRequest
 from tests.support.config.cluster_files import cluster_file_problems, cluster_text_with_hosts, load_cluster_text
 from tests.support.kubernetes.control_plane import CA, make_control_plane_files
 from tests.support.snapshots.encryption import RECIPIENTS

@@ -7,6 +7,7 @@ import pytest
 
 from tasks.base.config.snapshots import StoreSettings
 from tasks.data.copies.loss import AuthLoss, Loss, RestoredOrigin
+from tasks.data.copies.restore_source import OtherCopies, RestoreSource
 from tasks.data.snapshots.capture.remote_database import open_remote_database
 from tasks.data.snapshots.database.bolt_file import BoltEditor, create_empty_bolt_file
 from tasks.data.snapshots.database.contents import append_checksum, read_auth_status
@@ -17,7 +18,6 @@ from tasks.machines.ssh.shell import open_shell
 from tasks.operations.restore.auth import PreviousAuth, check_auth_stays_enabled, find_auth_loss, select_newest_auth
 from tasks.operations.restore.loss_text import list_loss_statements
 from tasks.operations.restore.previous_auth import _read_stores
-from tasks.operations.restore.source import OtherCopies, RestoreSource
 from tests.support.restore.restores import make_compared_copy
 from tests.support.restore.sources import CONTENTS, make_source
 from tests.support.snapshots.samples import sample_cluster

@@ -13,6 +13,7 @@ from tasks.base.copy_id import CopyId
 from tasks.base.messages import Command
 from tasks.data.cluster.state import ClusterState, build_cluster_state
 from tasks.data.copies.missing_data import ClusterComparison
+from tasks.data.copies.restore_source import OtherCopies, RestoreSource, SnapshotChoice
 from tasks.data.snapshots.database.contents import DatabaseContents, DatabaseLease
 from tasks.data.snapshots.format.manifest import ManifestMember
 from tasks.errors import EtcdFlowsError, Refused
@@ -21,8 +22,7 @@ from tasks.machines.install.host_steps import pending_hooks_path, unstored_data_
 from tasks.machines.timelines.record import TimelineSource
 from tasks.operations.restore import checks, repetition
 from tasks.operations.restore.contents import REVOKED_TTL_BY_LEASE_OPTION
-from tasks.operations.restore.model import RestoreRequest, SnapshotChoice
-from tasks.operations.restore.source import OtherCopies, RestoreSource
+from tasks.operations.restore.model import RestoreRequest
 from tests.support.members.member_facts import (
     CURRENT_TIMELINE,
     make_cluster_state,

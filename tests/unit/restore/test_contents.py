@@ -11,6 +11,7 @@ import pytest
 from tasks.base.config.hosts import ClientLogin
 from tasks.base.config.secrets import SecretRef
 from tasks.base.overrides import Override
+from tasks.data.copies.restore_source import RestoreSource
 from tasks.data.snapshots.database.bolt_file import BoltEditor, BoltFile
 from tasks.data.snapshots.database.contents import (
     DatabaseContents,
@@ -37,7 +38,6 @@ from tasks.operations.restore.contents import (
 from tasks.operations.restore.loss_text import list_loss_statements
 from tasks.operations.restore.prepare import write_restored_files
 from tasks.operations.restore.previous_data import compute_planned_loss
-from tasks.operations.restore.source import RestoreSource
 from tests.support.config import etcd_specs as specs
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text
 from tests.support.restore.restores import make_restore, make_state

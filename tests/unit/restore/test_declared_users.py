@@ -12,6 +12,7 @@ from tasks.base.config.setting_history import SettingHistory
 from tasks.data.clients.declared_users import diff_users, list_stored_clients
 from tasks.data.clients.stored_users import StoredUsers, encode_auth_buckets, read_stored_users
 from tasks.data.cluster.state import build_cluster_state
+from tasks.data.copies.restore_source import SnapshotChoice
 from tasks.data.snapshots.bundle.current_file import judge_cluster_file
 from tasks.data.snapshots.database.bolt_file import BoltFile, create_empty_bolt_file
 from tasks.data.snapshots.database.contents import DatabaseEdits, edit_database, read_database_contents
@@ -22,7 +23,7 @@ from tasks.machines.hosts.history_file import history_file_path
 from tasks.operations.restore import prepare
 from tasks.operations.restore.auth import PreviousAuth
 from tasks.operations.restore.declared_users import plan_restored_users
-from tasks.operations.restore.model import RestoreRequest, SnapshotChoice
+from tasks.operations.restore.model import RestoreRequest
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text
 from tests.support.hosts.simulation import bare_host_facts
 from tests.support.restore.sources import make_source

@@ -15,7 +15,9 @@ from tasks.base.config.encryption import NoEncryption
 from tasks.base.config.secrets import SecretRef
 from tasks.base.config.snapshots import S3Settings, SigningSettings, StoreSettings
 from tasks.base.local.state_dir import cluster_state_dir, hold_local_command_lock
+from tasks.data.copies.fetch_source import fetch_source
 from tasks.data.copies.latest import find_snapshot
+from tasks.data.copies.restore_source import SnapshotChoice
 from tasks.data.snapshots.capture.member import SnapshotCapture
 from tasks.data.snapshots.capture.upload import BackupRequest, UploadTarget, describe_emptied_store, store_snapshot
 from tasks.data.snapshots.format.manifest import manifest_key, new_snapshot_id
@@ -26,8 +28,6 @@ from tasks.data.snapshots.stores.directory import DirectoryBackend, DirectorySto
 from tasks.data.snapshots.stores.last_seen import LastSeenRecord, LastSeenSnapshot
 from tasks.errors import PkiError, Refused, StoreCorrupt, StoreError, StoreMissing
 from tasks.machines.pki.certificates import private_key_to_pem
-from tasks.operations.restore.fetch_source import fetch_source
-from tasks.operations.restore.model import SnapshotChoice
 from tests.support.restore.sources import add_openable_snapshot, fetch_choice
 from tests.support.snapshots.disk_faults import flip_byte, unreadable_objects
 from tests.support.snapshots.samples import FACTS

@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import pytest
 
+from tasks.data.copies.restore_source import RestoreSource
 from tasks.machines.hosts.facts import DataDir, HostFacts
 from tasks.machines.timelines.record import Timeline, TimelineSource, new_timeline
 from tasks.operations.restore.contents import MAX_LEASE_TTL_SECONDS
 from tasks.operations.restore.leases import choose_revoked_ttl, get_repeated_revoked_ttl
-from tasks.operations.restore.source import RestoreSource
 from tests.support.restore.restores import make_state
 from tests.support.restore.sources import (
     SNAPSHOT,

@@ -13,6 +13,7 @@ import pyrage
 import pytest
 
 from tasks.base.config.cluster import Cluster
+from tasks.data.copies.restore_source import SnapshotChoice
 from tasks.data.snapshots.capture.segment_backlog import prepare_segment_backlog_dir
 from tasks.data.snapshots.download.fetch import prefetch_segments
 from tasks.data.snapshots.format.age_keys import EncryptionKeys
@@ -23,7 +24,6 @@ from tasks.data.snapshots.segments.files import SEGMENT_KEY_PREFIX, encode_segme
 from tasks.data.snapshots.segments.packing import pack_and_verify_segments
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import ChangesUnreadable, InputError, Refused, StoreError, StoreUnavailable
-from tasks.operations.restore.model import SnapshotChoice
 from tests.support.restore.sources import add_openable_snapshot, fetch_choice
 from tests.support.snapshots.segments import (
     LINEAGE,

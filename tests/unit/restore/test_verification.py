@@ -10,6 +10,7 @@ import pytest
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
+from tasks.data.copies.restore_source import SnapshotChoice
 from tasks.data.snapshots.database.bolt_file import BoltEditor
 from tasks.data.snapshots.database.contents import append_checksum
 from tasks.data.snapshots.database.excerpt import DatabasePatch, write_excerpt
@@ -21,7 +22,7 @@ from tasks.machines.plans.phases import HostPhase
 from tasks.machines.ssh.shell import Shell, close_all_connections
 from tasks.operations.restore import verification
 from tasks.operations.restore.member_files import MemberFiles
-from tasks.operations.restore.model import RestoredData, SnapshotChoice
+from tasks.operations.restore.model import RestoredData
 from tasks.operations.restore.unpack import PushSnapshot, create_data_dir, pushed_snapshot_path
 from tasks.operations.restore.verification import CompareRevision
 from tests.support.plans.local_hosts import LocalHosts

@@ -18,8 +18,13 @@ from tasks.base.messages import Command, Message, Options
 from tasks.base.output.progress import emit
 from tasks.base.output.units import format_size, format_time
 from tasks.base.overrides import Override
-from tasks.data.copies import find_snapshot
-from tasks.data.copies.latest import find_latest_stored_state, find_skipped_newer_snapshots, list_unusable_newer_data
+from tasks.data.copies.latest import (
+    find_latest_stored_state,
+    find_skipped_newer_snapshots,
+    find_snapshot,
+    list_unusable_newer_data,
+)
+from tasks.data.copies.restore_source import OtherCopies, RestoreSource, SnapshotChoice
 from tasks.data.copies.stored_copies import list_stored_copies
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry, newer_data_errors
 from tasks.data.snapshots.database import Database
@@ -28,7 +33,6 @@ from tasks.data.snapshots.database.unpacking import is_packed_file, unpack_snaps
 from tasks.data.snapshots.format.manifest import ManifestMember
 from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.repository.pending_changes import open_repository_with_pending_changes
-from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.errors import (
     ChangesUnreadable,
     EtcdFlowsError,
@@ -39,19 +43,6 @@ from tasks.errors import (
     StoreCorrupt,
     join_remedies,
 )
-from tasks.operations.restore.model import SnapshotChoice
-from tasks.operations.restore.source import OtherCopies, RestoreSource
-
-
-def check_store_configured(cluster: Cluster, choice: SnapshotChoice) -> None:
-    """Check that the cluster file has the store that is needed, before any host is contacted.
-
-    Raises:
-        InputError: It has no such store, or none at all.
-    """
-    if choice.snapshot or choice.store:
-        with open_cluster_stores(cluster, choice.store):
-            pass
 
 
 def fetch_source(

@@ -1,44 +1,64 @@
-"""Fetching the data to restore from a store, a member or a disk; :mod:`tasks.data.copies.restore_choice` chooses it.
+"""Where a restore gets its data, and what happens if that is damaged.
+
+==================  ===========================  ======================================================================
+the data            is read by                   if it is damaged
+==================  ===========================  ======================================================================
+a snapshot          :mod:`.fetch_source`         the next store is used; after the last, the error names the backup
+                                                 before it
+a file              :mod:`.fetch_source`         the restore is refused
+a running member    :mod:`.member_database`      its data directory counts instead
+a data directory    ``DataDirReader``            it is rebuilt from its log, or read without that. If neither works, a
+                                                 named one is refused; otherwise the newest other copy is chosen
+==================  ===========================  ======================================================================
+
+If the operator names nothing, :mod:`.restore_choice` chooses among all of these.
 
 Nothing is stored here, so ``--plan`` does the same as the run.
 """
 
 import os
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
 from tasks.base.copy_id import CopyId
 from tasks.base.messages import Message, Options
+from tasks.base.next_steps import NextStep
 from tasks.base.output.progress import emit
 from tasks.base.output.units import plural
 from tasks.base.overrides import Override
+from tasks.data.cluster.commands import build_salvage_command
 from tasks.data.cluster.state import UNMANAGED_TIMELINE, ClusterState
-from tasks.data.copies import CopySurvey, DataCopy
+from tasks.data.copies.data_copy import DataCopy
+from tasks.data.copies.fetch_source import add_store_contents, fetch_source, fetch_stored_source, find_fallback
 from tasks.data.copies.host_copies import describe_read_data_dir, read_running_members
 from tasks.data.copies.inventory import Inventory
 from tasks.data.copies.last_writes import add_last_writes, add_last_writes_to_named_data, has_logged_writes
-from tasks.data.copies.latest import find_skipped_newer_snapshots
+from tasks.data.copies.latest import assess_newest_backup, find_skipped_newer_snapshots
 from tasks.data.copies.member_database import read_member_database
 from tasks.data.copies.restore_choice import RestoreSurvey, choose_data_to_restore, copy_named_data_dir
+from tasks.data.copies.restore_source import RestoreSource, SnapshotChoice
 from tasks.data.copies.restored_data import compare_only_head
 from tasks.data.snapshots.capture.data_dir_reader import DataDirReader
-from tasks.data.snapshots.catalog import Catalog, find_named_snapshot
+from tasks.data.snapshots.catalog import find_named_snapshot
 from tasks.data.snapshots.database import Database
 from tasks.data.snapshots.database.unpacking import is_packed_file
 from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.repository.pending_changes import open_repository_with_pending_changes
 from tasks.errors import Refused, SnapshotDamaged, SnapshotError, StoreCorrupt, join_remedies
-from tasks.health.advice.newest_backup import summarize_backups
-from tasks.health.advice.restore import build_salvage_command, list_other_sources
 from tasks.machines.install.identity import find_cluster_uuid
-from tasks.operations.restore.fetch_source import add_store_contents, fetch_source, fetch_stored_source, find_fallback
-from tasks.operations.restore.model import SnapshotChoice
-from tasks.operations.restore.source import RestoreSource
+
+#: Returns the steps and the alternatives for a damaged newest backup, given the name of the state before it, if any.
+DamageAdvisor = Callable[[ClusterState, str], tuple[list[NextStep], list[NextStep]]]
 
 
 def select_restore_source(
-    state: ClusterState, choice: SnapshotChoice, accept: Collection[str], scratch: Path
+    state: ClusterState,
+    choice: SnapshotChoice,
+    accept: Collection[str],
+    scratch: Path,
+    list_other_sources: DamageAdvisor,
 ) -> RestoreSource:
     """Find and fetch the data to restore: what the operator has named, else the newest data.
 
@@ -55,14 +75,39 @@ def select_restore_source(
     if choice.is_explicit:
         has_data = any(member.data or member.etcd for member in state.observed.hosts)
         return fetch_source(cluster, replace(choice, is_data_lost=not has_data), accept, scratch, uuid)
+    with _open_stores(state, choice.store) as repository:
+        own_snapshots = repository.filter_by_cluster_uuid(uuid)
+        _check_newest_data_usable(own_snapshots, accept)
+        survey = RestoreSurvey.start(state, own_snapshots.catalogs, scratch)
+        while True:  # until the head is fetched: each other round has learned something, or asks the operator
+            inventory = survey.read_and_compare()
+            head = choose_data_to_restore(state, inventory)
+            if head is None:
+                raise _no_data_error(state)
+            if head.is_stored:
+                source = _fetch_stored_head(survey, repository, head, choice, accept, list_other_sources)
+                inventory = survey.compare_with_contents(head.name, source.database)  # only now is there a file
+            elif on_host := _fetch_head_on_host(survey, repository, head):
+                source = on_host
+            else:
+                continue
+            if [other.name for other in inventory.heads] == [head.name]:
+                return _complete_newest_data(source, survey, inventory)
 
+
+@contextmanager
+def _open_stores(state: ClusterState, store: str) -> Iterator[Repository]:
+    """Read only the newest part of each catalog, if that is enough."""
+    cluster = state.cluster
     if not cluster.snapshots.stores:
-        return _fetch_newest_data(state, Repository(cluster, {}, (), {}), (), choice, accept, scratch)
-    with open_repository_with_pending_changes(cluster, choice.store, only_latest=True) as repository:
+        yield Repository(cluster, {}, (), {})
+        return
+    with open_repository_with_pending_changes(cluster, store, only_latest=True) as repository:
         if not _needs_omitted_snapshots(state, repository):
-            return _fetch_newest_of_cluster(state, repository, choice, accept, scratch)
-    with open_repository_with_pending_changes(cluster, choice.store) as repository:
-        return _fetch_newest_of_cluster(state, repository, choice, accept, scratch)
+            yield repository
+            return
+    with open_repository_with_pending_changes(cluster, store) as repository:
+        yield repository
 
 
 def _needs_omitted_snapshots(state: ClusterState, repository: Repository) -> bool:
@@ -72,47 +117,9 @@ def _needs_omitted_snapshots(state: ClusterState, repository: Repository) -> boo
     return any(catalog.may_omit_snapshots_after(time) for catalog in repository.catalogs for time in times)
 
 
-def _fetch_newest_of_cluster(
-    state: ClusterState, repository: Repository, choice: SnapshotChoice, accept: Collection[str], scratch: Path
-) -> RestoreSource:
-    own_snapshots = repository.filter_by_cluster_uuid(find_cluster_uuid(state.cluster, state.facts))
-    _check_newest_data_usable(own_snapshots, accept)
-    return _fetch_newest_data(state, repository, own_snapshots.catalogs, choice, accept, scratch)
-
-
-def _fetch_newest_data(
-    state: ClusterState,
-    repository: Repository,
-    catalogs: Sequence[Catalog],
-    choice: SnapshotChoice,
-    accept: Collection[str],
-    scratch: Path,
-) -> RestoreSource:
-    """Fetch the only head of all copies; ``catalogs`` are those of the repository, with this cluster's snapshots."""
-    survey = _start_survey(state, catalogs, scratch)
-    while True:  # until the head is fetched: each other round has learned something about a copy, or asks the operator
-        inventory = survey.read_and_compare()
-        head = choose_data_to_restore(state, inventory)
-        if head is None:
-            raise _no_data_error(state)
-        source = _fetch_head(survey, repository, head, choice, accept)
-        if source is None:
-            continue
-        if head.is_stored:  # only now is there a file to compare
-            inventory = survey.compare_with_contents(head.name, source.database)
-        if [other.name for other in inventory.heads] == [head.name]:
-            return _complete_newest_data(source, survey, inventory)
-
-
 def _is_snapshot_file(path: Path) -> bool:
     """Whether it is a file on this machine, and not the database as a data directory has it."""
     return os.path.isfile(path) and (path.name != "db" or is_packed_file(path))  # noqa: PTH113 - never raises
-
-
-def _start_survey(state: ClusterState, catalogs: Sequence[Catalog], scratch: Path) -> RestoreSurvey:
-    members = read_running_members(state.cluster, state, state.views)
-    reader = DataDirReader(state.cluster, state.facts, scratch)
-    return RestoreSurvey(state, CopySurvey(state.cluster, catalogs, members, state), reader)
 
 
 def _no_data_error(state: ClusterState) -> Refused:
@@ -130,7 +137,7 @@ def compare_approved_source(state: ClusterState, source: RestoreSource, scratch:
     Raises:
         SnapshotError: A directory can't be read, although it is not damaged.
     """
-    survey = _start_survey(state, source.others.catalogs, scratch)
+    survey = RestoreSurvey.start(state, source.others.catalogs, scratch)
     inventory = survey.read_and_compare()
     approved = inventory.find(source.name)
     if approved is None or inventory.heads_missing_from(approved.name):
@@ -142,26 +149,31 @@ def compare_approved_source(state: ClusterState, source: RestoreSource, scratch:
     return _complete_newest_data(source, survey, inventory)
 
 
-def _fetch_head(
+def _fetch_stored_head(
     survey: RestoreSurvey,
     repository: Repository,
     head: DataCopy,
     choice: SnapshotChoice,
     accept: Collection[str],
-) -> RestoreSource | None:
-    """Fetch a copy, wherever it is; None if it can't be read that way, which the survey then knows."""
-    state, scratch, copies = survey.state, survey.reader.scratch, survey.copies
-    if head.is_stored:
-        entry = find_named_snapshot(copies.catalogs, head.name)
-        for skipped, reason in find_skipped_newer_snapshots(copies.catalogs, entry):
-            if skipped.invalid_reason or skipped.manifest.alarm:
-                emit("warning", f"skipped: {skipped.id} in {skipped.store}: {reason}")
-        try:
-            return fetch_stored_source(repository, replace(choice, snapshot=head.name), accept, scratch)
-        except (SnapshotDamaged, StoreCorrupt) as error:
-            fallback = find_fallback(error, copies.catalogs, copies.stored.entries[head.name])
-            error.with_steps(*list_other_sources(state, fallback))
-            raise
+    list_other_sources: DamageAdvisor,
+) -> RestoreSource:
+    """If it is damaged in all stores, the operator has to choose: other data may lack writes."""
+    copies = survey.copies
+    entry = find_named_snapshot(copies.catalogs, head.name)
+    for skipped, reason in find_skipped_newer_snapshots(copies.catalogs, entry):
+        if skipped.invalid_reason or skipped.manifest.alarm:
+            emit("warning", f"skipped: {skipped.id} in {skipped.store}: {reason}")
+    try:
+        return fetch_stored_source(repository, replace(choice, snapshot=head.name), accept, survey.reader.scratch)
+    except (SnapshotDamaged, StoreCorrupt) as error:
+        fallback = find_fallback(error, copies.catalogs, copies.stored.entries[head.name])
+        error.with_steps(*list_other_sources(survey.state, fallback))
+        raise
+
+
+def _fetch_head_on_host(survey: RestoreSurvey, repository: Repository, head: DataCopy) -> RestoreSource | None:
+    """None if it can't be read that way, which the survey then knows."""
+    state, copies = survey.state, survey.copies
     if head.kind != "member":
         read_dir = survey.read_data_dir(head)
         return _describe_data_dir(state, read_dir, repository) if read_dir else None
@@ -181,7 +193,7 @@ def _check_newest_data_usable(repository: Repository, accept: Collection[str]) -
     Raises:
         Refused: A store may have newer data that can't be used, and that was not accepted.
     """
-    causes = summarize_backups(repository).unreadable
+    causes = assess_newest_backup(repository).unreadable if repository.stores else ()
     if causes and Override.OLDER_DATA not in accept:
         remedy = Message(
             join_remedies(causes) or "correct that",
@@ -231,7 +243,7 @@ def _fetch_named_data_dir(state: ClusterState, location: CopyId, scratch: Path) 
 
 
 def _complete_named_data(state: ClusterState, source: RestoreSource, data: DataCopy, scratch: Path) -> RestoreSource:
-    survey = _start_survey(state, source.others.catalogs, scratch)
+    survey = RestoreSurvey.start(state, source.others.catalogs, scratch)
     last_writes = add_last_writes_to_named_data(survey, source.original, data)
     return replace(source, last_writes=last_writes, others=replace(source.others, read_dirs=survey.databases))
 
