@@ -63,6 +63,7 @@ def join_member(cluster: Cluster, options: AddMember | ReplaceMember) -> JoinRep
     check_has_newest_data(state, options.accept)  # a cluster that serves may be an empty one
     state = replace(state, cluster=with_installed_version(state.cluster, state.facts_of_listed_members))
     state = keep_current_settings(state, host.name)  # an outdated cluster file reverts nothing
+    host = state.cluster.host(host.name)
     reachable = state.cluster.with_only_hosts(state.facts)  # settings name all members, but only these are changed
     identity = ClusterIdentity.generate()  # for a cluster of another tool, which has no timeline yet
     recover_ca(reachable, state.facts)  # on a machine that lacks it

@@ -47,6 +47,7 @@ def keep_present_settings(cluster: Cluster, facts: Mapping[str, HostFacts]) -> C
     etcd, hosts = cluster.etcd, cluster.hosts
     if present := next((values for values in variables.values() if "ETCD_NAME" in values), None):
         etcd = _keep_etcd_settings(etcd, present, status)
+        hosts = tuple(_keep_metrics_scheme(host, present, status) for host in hosts)
     hosts = tuple(_keep_listeners(host, variables.get(host.name, {}), status) for host in hosts)
     return replace(cluster, etcd=etcd, hosts=hosts, pki=_omit_outdated_grants(cluster.pki, status))
 
@@ -106,6 +107,15 @@ def _has_corruption_checks(present: Mapping[str, str]) -> bool:
     """Etcd 3.5 has a variable for the check at its start, later versions a feature gate."""
     has_gate = "InitialCorruptCheck=true" in present.get("ETCD_FEATURE_GATES", "")
     return has_gate or "ETCD_EXPERIMENTAL_INITIAL_CORRUPT_CHECK" in present
+
+
+def _keep_metrics_scheme(host: Host, present: Mapping[str, str], status: FileStatus) -> Host:
+    """Also a new host serves its metrics like the others, and not to the network unless they do."""
+    if not status.outdated & {"monitoring", "monitoring.metrics.scheme"}:
+        return host
+    scheme = present.get("ETCD_LISTEN_METRICS_URLS", "").partition(",")[2].partition(":")[0]
+    changes: dict[str, Any] = {"metrics_scheme": scheme} if scheme in ("http", "https") else {"metrics_address": None}
+    return replace(host, **changes)
 
 
 def _keep_listeners(host: Host, present: Mapping[str, str], status: FileStatus) -> Host:
