@@ -130,13 +130,22 @@ def close_failed_cursors() -> None:
     Cursor._execute = execute_or_close  # type: ignore[method-assign,assignment]
 
 
-#: Python code that makes the kernel send SIGTERM when the parent process ends (prctl(2), PR_SET_PDEATHSIG; Linux only).
-_END_WITH_PARENT_CODE = """
-import ctypes, os, sys
-if hasattr(ctypes.CDLL(None), "prctl"):
-    ctypes.CDLL(None).prctl(1, 15)
-if os.getppid() != int(sys.argv.pop(1)):
-    sys.exit(0)
+#: Seconds for a process to stop when its parent is gone. Then it is killed, with the runs that it has started.
+ORPHAN_STOP_SECONDS = 10
+#: Python code that ends a process with its parent. A request is not enough, since a worker waits for its runs.
+#: Prefect's worker stops by sending itself SIGINT, which a shell has made its background jobs ignore.
+_END_WITH_PARENT_CODE = f"""
+import os, signal, sys, threading, time
+def end_with(parent_id):
+    while os.getppid() == parent_id:
+        time.sleep(0.5)
+    if not os.fork():
+        os.closerange(0, os.sysconf("SC_OPEN_MAX"))  # the next server needs the port
+        time.sleep({ORPHAN_STOP_SECONDS})
+        os.killpg(0, signal.SIGKILL)
+    os.kill(os.getpid(), signal.SIGTERM)
+signal.signal(signal.SIGINT, signal.default_int_handler)
+threading.Thread(target=end_with, args=(int(sys.argv.pop(1)),), daemon=True).start()
 from tasks.base.config.ownership import refuse_foreign_prefect_settings
 refuse_foreign_prefect_settings()
 """
@@ -149,7 +158,7 @@ os.chdir(sys.argv.pop(1))
 
 
 def child_python_command(program: str, directory: Path) -> list[str]:
-    """Command that runs Python code and ends with this process; arguments follow. Start it from the main thread.
+    """Command that runs Python code and ends with this process; arguments follow. Start it in a new session.
 
     Args:
         directory: A private one, in which the code runs. Nothing is imported from the current directory.
