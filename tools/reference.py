@@ -19,15 +19,14 @@ from deployments.cli.commands.schema import JsonSchema, build_cluster_file_schem
 from deployments.cli.main import main
 from deployments.server.automations import (
     APPROVAL_AUTOMATIONS,
-    INCIDENT_AUTOMATIONS,
     AutomationSpec,
     crash_automations,
     recorder_automations,
 )
-from deployments.server.automations import AUTOMATION_PREFIX as OURS
 from flows.declarations import FLOWS
 from flows.declarations.deployments import deployment_name
 from flows.declarations.options import FlowOption, FlowOptions
+from flows.runtime.prefect.audiences import AUTOMATION_PREFIX as OURS
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.load import parse_cluster
 from tasks.base.output.events import EVENT_DESCRIPTIONS, EVENT_NAME_PREFIX, INCIDENT_KINDS
@@ -164,7 +163,6 @@ def _events_page() -> str:
         )
         for automation in (*crash_automations(), *recorder_automations(), *APPROVAL_AUTOMATIONS)
     ]
-    told_of += [(spec.name.removeprefix(OURS), _describe_trigger(spec), "the event's") for spec in INCIDENT_AUTOMATIONS]
     incidents = [
         (f"`{EVENT_NAME_PREFIX}{event}`", kind.title, kind.end_title) for event, kind in INCIDENT_KINDS.items()
     ]
@@ -177,8 +175,8 @@ def _events_page() -> str:
         as_markdown_rows(("fault", "first message", "last message"), incidents),
         f"## The automations\n\nTheir names start with `{OURS.strip()}`. There is one `backup missed` for each cluster "
         "whose backups have a schedule, and one `no worker` for each work pool; each has a second automation for its "
-        "end. Each receiver has a copy of the others that send a message; those of `incident opened` and "
-        "`incident resolved` act only if a run can't address the receivers, as with an invalid cluster file.",
+        "end. Each receiver has a copy of the others that send a message. Runs send the messages about incidents "
+        "themselves.",
         as_markdown_rows(
             ("automation", "reacts to", "message"),
             [

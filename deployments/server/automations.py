@@ -1,8 +1,8 @@
 """Prefect automations: notifications, and the end of runs whose worker was lost.
 
-Runs send their own messages to the receivers (:mod:`tasks.base.notifications.delivery`); two automations pass them on
-to the block of ``--notify``. The others are for faults during which no code of ours runs: a crash, a work pool without
-a worker, or no backup for too long. :mod:`deployments.server.notifications` registers them, with their receivers.
+They are for faults during which no code of ours runs: a crash, a work pool without a worker, or no backup for too long.
+:mod:`deployments.server.notifications` registers them, with their receivers, and
+:mod:`flows.runtime.prefect.server_messages` queues their messages.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -17,6 +17,7 @@ from prefect.events.schemas.events import ResourceSpecification
 from flows.declarations import FLOWS
 from flows.declarations.backups import ContinuousBackup
 from flows.declarations.options import DEPLOYMENT_TAG
+from flows.runtime.prefect.audiences import AUTOMATION_PREFIX
 from flows.runtime.prefect.crashes import CRASH_KIND, FREQUENT_FLOWS, LOST_WORKER_MESSAGE, REPEATED_CRASH_AUTOMATION
 from flows.runtime.prefect.recorders import FIRST_RECORDER_TAG, RECORDER_SILENCE, SUPERSEDED_STATE
 from flows.runtime.prefect.schedules import SKIPPED_STATE
@@ -27,13 +28,9 @@ from tasks.base.output.incidents import REMINDER_INTERVAL, Notification
 from tasks.base.output.units import format_duration
 from tasks.data.snapshots.backup_age import max_backup_age_for_cron
 
-#: Prefix of the names of our automations; others are never changed.
-AUTOMATION_PREFIX = "etcd-flows: "
-
 ResourceLabels = dict[str, str | list[str]]
 _RUNS: ResourceLabels = {"prefect.resource.id": "prefect.flow-run.*"}
 _UNAPPROVED_RUNS: ResourceLabels = {**_RUNS, "prefect.resource.name": f"{NOT_APPROVED_PREFIX}*"}
-_CLUSTERS: ResourceLabels = {"prefect.resource.id": "etcd-flows.cluster.*"}
 
 
 def select_tags(*tags: str) -> ResourceLabels:
@@ -54,7 +51,8 @@ class AutomationSpec:
         subject: Subject of the notification; empty for none.
         body: Body of the notification.
         about: What the notification is about. With the subject, it identifies an incident in PagerDuty or Opsgenie.
-        ends: For a notification about the end of a fault, the subject of the one about its start.
+        ends: For a notification about the end of a fault, the subject of the one about its start. The server does not
+            send it, since it could overtake that one.
         is_critical: Whether receivers with ``severity: critical`` get it, too.
         about_cluster: The cluster that it is about, for a webhook; empty if it is about no single one.
         cluster: Name of the cluster file that it is for; empty if it is for all.
@@ -124,7 +122,6 @@ def _build_state_change(state: StateType, name: str, message: str, *, force: boo
 
 
 _RUN_CLUSTER = "{{ flow_run.parameters['cluster'] }}"
-_EVENT_CLUSTER = "{{ event.resource.name }}"
 _CHECK_OF_RUN = Command("check-cluster", cluster="{{flow_run.parameters.cluster}}")
 _CRASH_BODY = (
     "{{ flow_run.parameters['cluster'] }}: {{ flow.name }} has crashed on worker "
@@ -172,33 +169,11 @@ APPROVAL_AUTOMATIONS = (
         ),
     ),
 )
-#: These pass on the messages of runs: to the block of ``--notify``, and to receivers that a run could not address.
-INCIDENT_AUTOMATIONS = (
-    AutomationSpec(
-        f"{AUTOMATION_PREFIX}incident opened",
-        _build_trigger({"etcd-flows.incident.opened", "etcd-flows.notice"}, _CLUSTERS),
-        subject="{{ event.payload['title'] }}",
-        body="{{ event.payload['text'] }}",
-        about="{{ event.payload['about'] }}",
-        is_critical=True,
-        about_cluster=_EVENT_CLUSTER,
-    ),
-    AutomationSpec(
-        f"{AUTOMATION_PREFIX}incident resolved",
-        _build_trigger({"etcd-flows.incident.resolved"}, _CLUSTERS),
-        subject="{{ event.payload['title'] }}",
-        body="{{ event.payload['text'] }}",
-        about="{{ event.payload['about'] }}",
-        ends="{{ event.payload['fault'] }}",
-        is_critical=True,
-        about_cluster=_EVENT_CLUSTER,
-    ),
-)
 
 
 def build_automation_specs(clusters: Mapping[str, Cluster], pool: str = "") -> tuple[AutomationSpec, ...]:
     """All automations for these clusters, by the names of their files, and for their work pool."""
-    automations = [*crash_automations(), *recorder_automations(), *APPROVAL_AUTOMATIONS, *INCIDENT_AUTOMATIONS]
+    automations = [*crash_automations(), *recorder_automations(), *APPROVAL_AUTOMATIONS]
     if pool:
         automations += missing_worker_automations(pool)
     for name, cluster in sorted(clusters.items()):

@@ -20,60 +20,41 @@ from prefect.events.actions import CallWebhook, DoNothing, SendNotification
 from prefect.events.schemas.automations import AutomationCore, EventTrigger
 from prefect.events.schemas.events import ResourceSpecification
 from prefect.exceptions import ObjectNotFound
-from pydantic import BaseModel
 
-from deployments.server.automations import AUTOMATION_PREFIX, INCIDENT_AUTOMATIONS, AutomationSpec, select_tags
-from deployments.server.receivers import MessageStyle, build_receiver_blocks
+from deployments.server.automations import AutomationSpec, select_tags
+from deployments.server.receivers import build_receiver_blocks
 from deployments.server.register import run_requests_in_parallel
-from deployments.server.registered import iter_all_pages
 from deployments.server.specs import RegistrationChange, diff_registrations
 from flows.declarations.options import SHARED_DEPLOYMENT_TAG
+from flows.runtime.prefect.audiences import (
+    AUDIENCE_MARK,
+    AUTOMATION_PREFIX,
+    Audience,
+    MessageStyle,
+    list_audiences,
+    read_automations,
+)
 from flows.runtime.prefect.blocks import read_secret_block
 from flows.runtime.prefect.links import is_link_for_others
+from flows.runtime.prefect.message_queue import SharedQueue
 from flows.runtime.prefect.overview import find_overview_page, format_overview_url, update_overview_page
+from flows.runtime.prefect.server_messages import ServerMessage, start_following_server
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.monitoring import AlertReceiver
 from tasks.base.config.secrets import set_secret_block_reader
 from tasks.base.messages import Message
 from tasks.base.notifications.delivery import list_notified_receivers
-from tasks.base.output.events import SENDER_LABEL, SEVERITY_LABEL, describe_resource
-from tasks.base.output.incidents import Severity
+from tasks.base.output.incidents import NOTIFY_RECEIVER, Notification
 from tasks.base.output.progress import emit
 from tasks.errors import InputError
 
 _DESCRIPTION = "made by etcd-flows"
-#: In a description, the audience follows this, as JSON.
-_AUDIENCE_MARK = " for "
+#: This automation and its copies, which all receivers have, note the audiences.
+_NOTING_NAME = f"{AUTOMATION_PREFIX}run crashed"
 #: Separates the name of an automation from that of the receiver for which it is a copy.
 _COPY_MARK = " -> "
 #: Stands for a block that a plan would create.
 _NEW_BLOCK = UUID(int=0)
-
-
-class Audience(BaseModel):
-    """A receiver in Prefect.
-
-    Attributes:
-        name: Name of its block.
-        blocks: The ids of its :class:`deployments.server.receivers.ReceiverBlocks`.
-        clusters: The names of its clusters, by those of their files.
-    """
-
-    name: str
-    pool: str
-    style: MessageStyle
-    is_critical_only: bool
-    blocks: list[UUID]
-    clusters: dict[str, str]
-
-    def list_severities(self, spec: AutomationSpec) -> list[Severity]:
-        """Return those with which it gets the message of an automation; none if it does not get that."""
-        if not spec.subject or spec.cluster not in ("", *self.clusters) or spec.pool not in ("", self.pool):
-            return []
-        warnings: list[Severity] = [] if self.is_critical_only else ["warning"]
-        if spec in INCIDENT_AUTOMATIONS:
-            return ["critical", *warnings]
-        return ["critical"] if spec.is_critical else warnings
 
 
 def register_automations(
@@ -98,13 +79,9 @@ def register_automations(
         InputError: The notification block does not exist.
     """
     clusters = clusters or {}
-    registered = {
-        existing.name: existing
-        for existing in iter_all_pages(client.read_automations)
-        if existing.name.startswith(AUTOMATION_PREFIX)
-    }
+    registered = {existing.name: existing for existing in read_automations(client)}
     block = _find_notification_block(client, notify, plan_only) if notify else _get_current_block(registered.values())
-    previous = _list_audiences(registered.values())
+    previous = [audience for audience in list_audiences(registered.values()) if audience.receiver != NOTIFY_RECEIVER]
     audiences = _update_audiences(client, previous, clusters, remove, pool, plan_only)
     link = format_overview_url(find_overview_page(client) or (None if plan_only else update_overview_page(client)))
     automations = build_automations(specs, block, audiences, link, is_block_a_pager=_is_pager(client, block))
@@ -132,7 +109,12 @@ def register_automations(
             client.create_automation(desired[name])
 
     if not plan_only:
+        start_following_server(client)
         run_requests_in_parallel([name for name, change in plan.items() if change != "keep"], apply_change)
+        if notify == "none":
+            queue = SharedQueue(client, NOTIFY_RECEIVER)
+            for message in queue.read():
+                queue.remove(message)
         for unused_block in _collect_blocks(previous) - _collect_blocks(audiences):
             with suppress(ObjectNotFound):
                 client.delete_block_document(unused_block)
@@ -154,31 +136,35 @@ def build_automations(
         link: URL of the overview page; empty if it is unknown.
         is_block_a_pager: Whether each message to that block opens an incident, so that it must not get their ends.
     """
+    footer = f"\nAll clusters: {link}" if is_link_for_others(link) else ""
+    style: MessageStyle = "opening" if is_block_a_pager else "text"
+    notified = None
+    if block:
+        notified = Audience(name="notify", receiver=NOTIFY_RECEIVER, style=style, blocks=[block], footer=footer)
     for spec in specs:
-        body = f"{spec.body}\nAll clusters: {link}" if is_link_for_others(link) else spec.body
-        actions: list[Any] = [*spec.actions]
-        if block and spec.subject and not (spec.ends and is_block_a_pager):
-            actions.append(_build_action(block, spec.subject, body))
-        for audience in audiences:
-            for severity in audience.list_severities(spec):
-                action = _build_receiver_action(audience, spec, body, severity)
+        message, actions = spec.to_notification(), list[Any](spec.actions)
+        is_sent = bool(spec.subject) and not spec.ends
+        if block and is_sent:
+            actions.append(_build_action(block, spec.subject, spec.body + footer))
+        for audience in audiences if is_sent else ():
+            is_concerned = spec.cluster in ("", *audience.clusters) and spec.pool in ("", audience.pool)
+            if is_concerned and audience.wants(message):
+                action = _build_receiver_action(audience, message.model_copy(update={"body": spec.body + footer}))
                 if spec.cluster or spec.pool:
                     actions.append(action)
                 else:
-                    yield _build_copy(spec, audience, severity, action)
-        yield _build_automation(spec.name, spec.trigger, actions)
+                    name = f"{spec.name}{_COPY_MARK}{audience.name.removeprefix('etcd-flows-')}"
+                    yield _build_automation(name, _limit_trigger(spec, audience), [action], _note(spec, audience))
+        report = ServerMessage(notification=message, title=spec.subject, file=spec.cluster, pool=spec.pool)
+        note = _note(spec, notified) + (f"\n{report.model_dump_json()}" if spec.subject else "")
+        yield _build_automation(spec.name, spec.trigger, actions, note)
 
 
-def _build_copy(spec: AutomationSpec, audience: Audience, severity: Severity, action: Any) -> AutomationCore:
-    name = f"{spec.name}{_COPY_MARK}{audience.name.removeprefix('etcd-flows-')}"
-    if spec in INCIDENT_AUTOMATIONS and severity != "critical":
-        name += f" ({severity})"
-    has_note = spec == INCIDENT_AUTOMATIONS[0] and severity == "critical"
-    note = f"{_AUDIENCE_MARK}{audience.model_dump_json()}" if has_note else ""
-    return _build_automation(name, _limit_trigger(spec, audience, severity), [action], note)
+def _note(spec: AutomationSpec, audience: Audience | None) -> str:
+    return f"{AUDIENCE_MARK}{audience.model_dump_json()}" if audience and spec.name == _NOTING_NAME else ""
 
 
-def _build_automation(name: str, trigger: EventTrigger, actions: list[Any], note: str = "") -> AutomationCore:
+def _build_automation(name: str, trigger: EventTrigger, actions: list[Any], note: str) -> AutomationCore:
     parts = [trigger.model_dump(), [action.model_dump() for action in actions]]
     text = json.dumps(parts, default=lambda value: sorted(value) if isinstance(value, set) else str(value))
     return AutomationCore(
@@ -194,20 +180,13 @@ def _build_action(block: UUID, subject: str, body: str) -> SendNotification:
     return SendNotification(type="send-notification", block_document_id=block, subject=subject, body=body)
 
 
-def _build_receiver_action(
-    audience: Audience, spec: AutomationSpec, body: str, severity: Severity
-) -> SendNotification | CallWebhook:
-    message = spec.to_notification().model_copy(update={"body": body, "severity": severity})
-    subject, block = message.subject, audience.blocks[0]
+def _build_receiver_action(audience: Audience, message: Notification) -> SendNotification | CallWebhook:
+    subject, body, block = message.subject, message.body, audience.choose_block(message)
     if audience.style == "json":
-        return _build_json_action(block, message.model_dump(exclude={"is_announcement"}))
-    if audience.style in ("pagerduty", "opsgenie"):
-        subject, block = message.id, audience.blocks[-1 if spec.ends else 0 if severity == "critical" else -2]
+        return _build_json_action(block, message.to_json())
     if audience.style == "slack":  # Slack would read <!channel> and links in what a host has reported
         escape = "replace('&', '&amp;') | replace('<', '&lt;') | replace('>', '&gt;')"
         body = f"{{% filter {escape} %}}*{subject}*\n{body}{{% endfilter %}}"
-    elif audience.style == "opsgenie" and spec.ends:  # it is a part of the URL
-        subject = f"{{% filter urlencode | replace('/', '%2F') %}}{subject}{{% endfilter %}}"
     return _build_action(block, subject, body)
 
 
@@ -216,29 +195,19 @@ def _build_json_action(block: UUID, templates: Mapping[str, str]) -> CallWebhook
     return CallWebhook(type="call-webhook", block_document_id=block, payload=f"{{ {', '.join(fields)} }}")
 
 
-def _limit_trigger(spec: AutomationSpec, audience: Audience, severity: Severity) -> EventTrigger:
+def _limit_trigger(spec: AutomationSpec, audience: Audience) -> EventTrigger:
     """The trigger for only the clusters of an audience. Prefect can't tell whose the run of a shared deployment is."""
     trigger = spec.trigger
-    if spec in INCIDENT_AUTOMATIONS:
-        names = sorted({*audience.clusters, *audience.clusters.values()})  # a file that is invalid has no `name`
-        labels: dict[str, Any] = {"prefect.resource.id": [describe_resource(n)["prefect.resource.id"] for n in names]}
-        labels |= {SEVERITY_LABEL: severity, SENDER_LABEL: "server"}
-        return trigger.model_copy(update={"match": ResourceSpecification(labels)})
     tags = ResourceSpecification(select_tags(*sorted(audience.clusters), SHARED_DEPLOYMENT_TAG))
     related = trigger.match_related if isinstance(trigger.match_related, list) else []
     return trigger.model_copy(update={"match_related": [*related, tags]})
-
-
-def _list_audiences(automations: Iterable[AutomationCore]) -> list[Audience]:
-    notes = (automation.description.partition(_AUDIENCE_MARK)[2] for automation in automations)
-    return [Audience.model_validate_json(note) for note in notes if note.startswith("{")]
 
 
 def _collect_blocks(audiences: Iterable[Audience]) -> set[UUID]:
     return {block for audience in audiences for block in audience.blocks}
 
 
-def name_audience(receiver: AlertReceiver, pool: str) -> str:
+def _name_audience(receiver: AlertReceiver, pool: str) -> str:
     """Return the start of the names of a receiver's blocks. Another pool may have other secrets for its references."""
     digest = hashlib.sha256(f"{pool} {receiver.model_dump()}".encode()).hexdigest()[:8]
     return f"etcd-flows-{receiver.name}-{digest}".lower().replace("_", "-").replace(".", "-")
@@ -263,7 +232,7 @@ def _update_audiences(
         for receiver in list_notified_receivers(cluster):
             files_by_receiver.setdefault(receiver, []).append(file)
     for receiver, files in files_by_receiver.items():
-        name = name_audience(receiver, pool)
+        name = _name_audience(receiver, pool)
         try:
             style, blocks = build_receiver_blocks(receiver)
         except InputError as error:  # no reason to leave a cluster without backups
@@ -283,7 +252,7 @@ def _update_audiences(
             )
         if name in audiences:
             names = audiences[name].clusters | {file: clusters[file].name for file in files}
-            audiences[name].clusters = dict(sorted(names.items()))
+            audiences[name].clusters, audiences[name].receiver = dict(sorted(names.items())), receiver.name
     return [audiences[name] for name in sorted(audiences) if audiences[name].clusters]
 
 
@@ -297,7 +266,7 @@ def _save_block(client: SyncPrefectClient, name: str, block: Block, plan_only: b
 
 def _get_current_block(automations: Iterable[AutomationCore]) -> UUID | None:
     """Id of the block of ``--notify``; None if there is none."""
-    crash = next((item for item in automations if item.name == f"{AUTOMATION_PREFIX}run crashed"), None)
+    crash = next((item for item in automations if item.name == _NOTING_NAME), None)
     actions = crash.actions if crash else []
     return next((action.block_document_id for action in actions if isinstance(action, SendNotification)), None)
 

@@ -1,11 +1,10 @@
-"""The receivers of a cluster file as Prefect's blocks, for the messages that only Prefect's server can send.
+"""The receivers of a cluster file as Prefect's blocks, for :mod:`flows.runtime.prefect.audiences`.
 
-Runs send all others themselves (:mod:`tasks.base.notifications.delivery`). Prefect's custom webhook has the URL in its
-errors, which the server logs, so it is only for PagerDuty and Opsgenie, whose URLs are no secrets. Prefect's block for
-Slack is the one that takes any URL of Apprise.
+Prefect's custom webhook has the URL in its errors, which the server logs, so it is only for PagerDuty and Opsgenie,
+whose URLs are no secrets. Prefect's block for Slack is the one that takes any URL of Apprise.
 """
 
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 from urllib.parse import parse_qsl, quote, urlencode, urlsplit
 from urllib.request import getproxies, proxy_bypass
 
@@ -16,6 +15,7 @@ from prefect.blocks.webhook import Webhook
 from prefect.types import SecretDict
 from pydantic import SecretStr
 
+from flows.runtime.prefect.audiences import MessageStyle
 from tasks.base.config.monitoring import (
     AlertReceiver,
     EmailSettings,
@@ -35,9 +35,6 @@ from tasks.base.notifications.sending import (
 )
 from tasks.base.output.incidents import Notification
 from tasks.errors import InputError
-
-#: How a receiver takes messages. With `pagerduty` and `opsgenie`, the subject identifies an incident.
-MessageStyle = Literal["text", "json", "slack", "pagerduty", "opsgenie"]
 
 #: Makes Apprise try three times, two seconds apart. Prefect's server would try only once.
 RETRY_PARAMETERS = {"retry": "2", "wait": "2"}

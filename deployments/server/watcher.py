@@ -1,14 +1,14 @@
 """The watcher of ``serve``: it notices within minutes that a member is lost or back, and starts a check.
 
 One process asks each member of each cluster for its status. A run of a flow would cost seconds of CPU time for that.
-The check finds the cause, opens or resolves the incident, and prepares a repair. The watcher also repeats the
-messages that receivers have not accepted.
+The check finds the cause, opens or resolves the incident, and prepares a repair. The watcher also sends the
+messages that wait for their receivers.
 """
 
 import logging
 import os
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -23,20 +23,20 @@ from prefect.client.schemas.filters import FlowRunFilter
 from prefect.exceptions import PrefectException
 from prefect.types import KeyValueLabels
 
-from deployments.server.refused_messages import RefusedMessages
 from deployments.server.registered import RegisteredDeployment, read_registered_deployments
 from deployments.server.specs import DEFAULT_QUEUE
 from flows.declarations.clusters import CheckCluster
 from flows.runtime.load import load_cluster_with_keys
 from flows.runtime.notifications import deliver_local_messages
-from flows.runtime.prefect.incidents import read_incidents
-from flows.runtime.prefect.message_queue import list_clusters_with_messages, open_shared_queue
+from flows.runtime.prefect.incidents import close_ended_approvals, read_incidents
+from flows.runtime.prefect.message_queue import deliver_shared_messages, list_filled_queues
 from flows.runtime.prefect.pauses import read_pause_end
 from flows.runtime.prefect.recorders import FAULT_SINCE_LABEL, SERVICE_TAG
+from flows.runtime.prefect.server_messages import queue_server_messages
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.current_cluster import use_cluster
 from tasks.base.config.load import find_cluster_file
-from tasks.base.notifications.delivery import deliver_messages
+from tasks.base.output.incidents import NOTIFY_RECEIVER, OpenIncident
 from tasks.base.polling import NO_TIMEOUT, poll_for
 from tasks.errors import EtcdFlowsError
 from tasks.health.incidents import is_about_members
@@ -108,18 +108,24 @@ def find_lost_members(cluster: Cluster) -> frozenset[str]:
     return frozenset({*members.member_errors, *(status.name for status in members.statuses if not status.has_leader)})
 
 
-def _deliver_waiting_messages(cluster: Cluster, *, has_shared: bool) -> None:
-    waiting = deliver_local_messages(cluster)
+def _deliver_waiting_messages(name: str, source: Cluster | str, *, has_shared: bool) -> None:
+    waiting = deliver_local_messages(source) if isinstance(source, Cluster) else []
     if has_shared:
-        with open_shared_queue(cluster.name) as queue:
-            waiting += deliver_messages(queue, cluster)
+        waiting += deliver_shared_messages(source)
     for message in (message for message in waiting if message.refusal):
-        _logger.warning("%s: %s has not accepted a message: %s", cluster.name, message.receiver, message.refusal)
+        _logger.warning("%s: %s has not accepted a message: %s", name, message.receiver, message.refusal)
 
 
 @lru_cache(maxsize=4096)
 def _load_cluster(file: Path, _modified_ns: int) -> Cluster:
     return load_cluster_with_keys(str(file), "members", "serve").cluster
+
+
+def _load_clusters(deployments: Iterable[RegisteredDeployment]) -> Iterator[tuple[RegisteredDeployment, Cluster]]:
+    for deployment in deployments:
+        with suppress(EtcdFlowsError, OSError):  # the hourly check reports that
+            file = find_cluster_file(deployment.cluster_name, os.environ)
+            yield deployment, _load_cluster(file, file.stat().st_mtime_ns)
 
 
 def _is_check_on(deployment: RegisteredDeployment) -> bool:
@@ -140,14 +146,13 @@ class Watcher:
     _threads: ThreadPoolExecutor = field(default_factory=lambda: ThreadPoolExecutor(_PARALLEL_PROBES, "probe"))
     _senders: ThreadPoolExecutor = field(default_factory=lambda: ThreadPoolExecutor(_PARALLEL_PROBES, "sender"))
 
-    def __post_init__(self) -> None:
-        self._refused_messages = RefusedMessages(self.client, self.pool)
-
     def run_round(self) -> None:
         """Probe each cluster whose last probe has ended, and start the checks that are due."""
-        deployments = read_registered_deployments(self.client, flow_name=CheckCluster.flow.name).values()
-        loaded = list(self._load_clusters(deployments))
-        self._start_deliveries({item.cluster_name: cluster for item, cluster in loaded if cluster.receivers})
+        registered = read_registered_deployments(self.client, flow_name=CheckCluster.flow.name).values()
+        deployments = [deployment for deployment in registered if deployment.placement.pool == self.pool]
+        loaded = list(_load_clusters(deployments))
+        files = {deployment.cluster_name: deployment.cluster_name for deployment in deployments}
+        self._start_deliveries({**files, **{deployment.cluster_name: cluster for deployment, cluster in loaded}})
         watched = [(deployment, cluster) for deployment, cluster in loaded if _is_check_on(deployment)]
         if self._is_first_round:
             self._states = {deployment.cluster_name: WatchedState(since=time.monotonic()) for deployment, _ in watched}
@@ -163,36 +168,31 @@ class Watcher:
             if file in self._states or len(lost) < sizes.get(file, 0):
                 self._states[file] = self._states.get(file, WatchedState()).observe(lost, time.monotonic())
         self._forget_ended_checks()
-        with_incidents = {
-            incident.cluster
-            for incident in read_incidents(self.client)
-            if is_about_members(incident.key) and incident.causes
-        }
+        incidents = [incident for incident in read_incidents(self.client) if is_about_members(incident.key)]
         for deployment, cluster in watched:
             if deployment.cluster_name in self._states:
-                self._start_check_if_due(deployment, cluster, has_incident=cluster.name in with_incidents)
+                self._start_check_if_due(deployment, cluster, [i for i in incidents if i.cluster == cluster.name])
 
-    def _start_deliveries(self, clusters: Mapping[str, Cluster]) -> None:
-        """An error of one is ignored: its messages stay, and the next round tries again."""
+    def _start_deliveries(self, sources: Mapping[str, Cluster | str]) -> None:
+        """An error of one is ignored: its messages stay, and the next round tries again.
+
+        Args:
+            sources: The clusters by the names of their files; for an invalid file, that name.
+        """
+        clusters = {source.name: source for source in sources.values() if isinstance(source, Cluster)}
         try:
-            self._refused_messages.queue_new(clusters)
+            queue_server_messages(self.client)
+            for name in clusters.keys() & {i.cluster for i in read_incidents(self.client) if i.key.event == "notice"}:
+                close_ended_approvals(self.client, clusters[name])
         except Exception as error:  # noqa: BLE001 - the clusters have to stay watched
-            _logger.warning("the server's refused messages can't be read (%s); trying again", type(error).__name__)
-        with_messages = list_clusters_with_messages(self.client)
-        for cluster in clusters.values():
-            if cluster.name not in self._deliveries or self._deliveries[cluster.name].done():
-                self._deliveries[cluster.name] = self._senders.submit(
-                    _deliver_waiting_messages, cluster, has_shared=cluster.name in with_messages
+            _logger.warning("the server's messages can't be queued (%s); trying again", type(error).__name__)
+        filled_names = list_filled_queues(self.client)
+        for name, source in {**sources, NOTIFY_RECEIVER: NOTIFY_RECEIVER}.items():
+            if name not in self._deliveries or self._deliveries[name].done():
+                has_shared = source.name in filled_names if isinstance(source, Cluster) else bool(filled_names)
+                self._deliveries[name] = self._senders.submit(
+                    _deliver_waiting_messages, name, source, has_shared=has_shared
                 )
-
-    def _load_clusters(
-        self, deployments: Iterable[RegisteredDeployment]
-    ) -> Iterator[tuple[RegisteredDeployment, Cluster]]:
-        for deployment in deployments:
-            if deployment.placement.pool == self.pool:
-                with suppress(EtcdFlowsError, OSError):  # the hourly check reports that
-                    file = find_cluster_file(deployment.cluster_name, os.environ)
-                    yield deployment, _load_cluster(file, file.stat().st_mtime_ns)
 
     def _forget_ended_checks(self) -> None:
         if self._checks:
@@ -201,11 +201,16 @@ class Watcher:
             active_ids = {run.id for run in runs if run.state and not run.state.is_final()}
             self._checks = {file: run_id for file, run_id in self._checks.items() if run_id in active_ids}
 
-    def _start_check_if_due(self, deployment: RegisteredDeployment, cluster: Cluster, *, has_incident: bool) -> None:
+    def _start_check_if_due(
+        self, deployment: RegisteredDeployment, cluster: Cluster, incidents: Sequence[OpenIncident]
+    ) -> None:
         file, now = deployment.cluster_name, time.monotonic()
+        has_incident = any(incident.causes for incident in incidents)
         if cluster.repair == "automatic" and len(self._states[file].lost) == 1:
             has_incident = False  # keep checking: a silent host may come back without its data, and still be lost
         state = self._states[file].settle(has_incident=has_incident)
+        if incidents and not any(incident.causes for incident in incidents):  # a plan explains it, but not for long
+            state = replace(state, check_count=min(state.check_count, 1))
         may_start = file not in self._checks and len(self._checks) < MAX_ACTIVE_CHECKS
         is_due = may_start and state.is_check_due(now, has_incident=has_incident)
         if is_due and not read_pause_end(self.client, cluster.name):

@@ -6,7 +6,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 
 from flows.checks.monitoring import read_prometheus_expiry
-from flows.runtime.notifications import call_heartbeats
+from flows.runtime.heartbeat import call_heartbeats
 from flows.runtime.overview import publish_backup_overview, publish_member_overview, publish_unknown_state
 from tasks.base.config.cluster import Cluster
 from tasks.base.findings import Finding

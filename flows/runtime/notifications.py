@@ -1,4 +1,4 @@
-"""What runs send to receivers with or without Prefect: the end of a restore or a repair, and the heartbeat."""
+"""What runs send to receivers with or without Prefect: the end of a restore or a repair."""
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -8,11 +8,12 @@ from flows.declarations.clusters import ReplaceMember
 from flows.declarations.options import FlowOptions
 from flows.runtime.requester import name_requester
 from tasks.base.config.cluster import Cluster
-from tasks.base.messages import Message, Wording
+from tasks.base.messages import Message
 from tasks.base.notifications.delivery import (
     LocalQueue,
     deliver_messages,
     list_notified_receivers,
+    list_senders,
     queue_notification,
 )
 from tasks.base.output.blocks import Block, Table, map_texts
@@ -25,8 +26,10 @@ from tasks.base.run import current_run
 from tasks.errors import EtcdFlowsError, to_single_line
 lazy from tasks.base.notifications.sending import send_notification
 
-#: A run that waits for approval; its end is the announcement of the run's end.
-APPROVAL_KIND = IncidentKind("An etcd-flows run is waiting for approval", "", "critical")
+#: A run that waits for approval. If it applies its plan, the announcement of its result is the end.
+APPROVAL_KIND = IncidentKind(
+    "An etcd-flows run is waiting for approval", "An etcd-flows run no longer waits for approval", "critical"
+)
 #: The flows whose end is announced, and what a message calls them.
 _ANNOUNCED_FLOWS = {
     DisasterRestore.flow.name: "A restore of an etcd cluster",
@@ -92,7 +95,7 @@ def _queue_locally(cluster: Cluster, notification: Notification) -> None:
 def deliver_local_messages(cluster: Cluster) -> list[QueuedMessage]:
     """Send the messages that wait on this machine, and return those that still do."""
     with suppress(OSError, EtcdFlowsError):  # flows also work without a state directory
-        return deliver_messages(LocalQueue(cluster), cluster)
+        return deliver_messages(LocalQueue(cluster), list_senders(cluster))
     return []
 
 
@@ -101,29 +104,3 @@ def _warn_about_waiting(messages: Iterable[QueuedMessage]) -> None:
         if message.refusal:
             text = f"the receiver {message.receiver} has not accepted a message: {message.refusal}"
             emit("warning", f"{text}; the service or the next run on this machine sends it again")
-
-
-def call_heartbeats(cluster: Cluster, obstacle: Wording) -> None:
-    """At the end of a check, call the heartbeat services, unless backups fail or a message is still waiting.
-
-    Args:
-        obstacle: Why the check withholds the call; empty if it does not.
-    """
-    heartbeats = [receiver for receiver in cluster.receivers if receiver.heartbeat]
-    if not heartbeats:
-        return
-    if not obstacle and current_run().has_open_incident("snapshot.failed"):
-        obstacle = "the last backup has failed"
-    if not obstacle and (not current_run().wait_for_delivery() or deliver_local_messages(cluster)):
-        obstacle = "a receiver has not accepted its messages"
-    if obstacle:
-        emit("warning", Message("the heartbeat is not called: ", obstacle))
-        return
-    body = f"{cluster.name} is being checked and backed up, and its messages are delivered."
-    name = f"Heartbeat of etcd-flows ({cluster.name})"
-    heartbeat = Notification(subject=name, body=body, cluster=cluster.name, severity="info", status="resolved", id=name)
-    for receiver in heartbeats:
-        try:
-            send_notification(receiver, heartbeat)
-        except EtcdFlowsError as error:
-            emit("warning", Message(f"the heartbeat {receiver.name} could not be called: ", error.message))

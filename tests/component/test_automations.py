@@ -33,7 +33,7 @@ from datetime import timedelta
 from prefect.client.orchestration import get_client
 from deployments.server import automations
 from deployments.server.notifications import register_automations
-specs, silence = automations.INCIDENT_AUTOMATIONS, timedelta(seconds={SILENCE_SECONDS})
+specs, silence = (), timedelta(seconds={SILENCE_SECONDS})
 for name in ("once", "never"):
     specs += automations.missed_backup_automations(name, timedelta(seconds={BACKUP_SECONDS}), name)
 specs += (*automations.crash_automations(silence), *automations.recorder_automations(silence))
@@ -57,13 +57,23 @@ with PrefectRun() as run, closing(run):
         else:
             publish_event(event, cluster, {})
 """
+#: What the watcher does in each round.
+PASS_ON = """
+from flows.runtime.prefect.message_queue import deliver_shared_messages, open_own_client
+from flows.runtime.prefect.server_messages import queue_server_messages
+with open_own_client() as client:
+    queue_server_messages(client)
+deliver_shared_messages("--notify")
+"""
 #: Arguments: the id of a run that works, and the name of its flow.
 END_CRASHES = """
 import sys
 from prefect.client.orchestration import get_client
 from flows.runtime.prefect.crashes import publish_end_of_crashes
+from flows.runtime.prefect.message_queue import deliver_shared_messages
 with get_client(sync_client=True) as client:
     publish_end_of_crashes(client, client.read_flow_run(sys.argv[1]), sys.argv[2])
+deliver_shared_messages("--notify")
 """
 USE_QUEUE = """
 from datetime import UTC, datetime, timedelta
@@ -71,7 +81,8 @@ from flows.runtime.prefect import message_queue
 from tasks.base.output.incidents import Notification, QueuedMessage
 body = "the fault " + "ü" * 9000 + " the next step"
 message = Notification(subject="s", body=body, cluster="mu", severity="info", status="open", id="i")
-with message_queue.open_shared_queue("mu") as queue:
+with message_queue.open_own_client() as client:
+    queue = message_queue.SharedQueue(client, "mu")
     for age, key in enumerate("bca"):  # each worker's clock is further behind
         queue.put(QueuedMessage(key=key, receiver="r", queued=datetime.now(UTC) - timedelta(age), notification=message))
     queue.put(queue.read()[0].model_copy(update={"refusal": "x" * 200}))
@@ -129,6 +140,16 @@ class OnCall:
         wait_until(f"{count} messages have {text!r}", lambda: len(self.list_messages(text)) >= count, 120)
         assert len(self.list_messages(text)) == count
 
+    def wait_for_end(self, text: str) -> None:
+        """Wait for one message that the server leaves to our code."""
+
+        def has_arrived() -> bool:
+            self.python(PASS_ON)
+            return bool(self.list_messages(text))
+
+        wait_until(f"a message has {text!r}", has_arrived, 180)
+        assert len(self.list_messages(text)) == 1
+
 
 @contextmanager
 def takes(seconds: float) -> Iterator[None]:
@@ -160,7 +181,7 @@ def test_a_missed_backup_is_told_one_period_after_the_last_one_also_if_there_was
     assert on_call.list_messages("never has had no complete backup")
     on_call.wait_for("once: resolved", 0)
     on_call.python(SEND, "once", "", "snapshot.completed", "snapshot.completed")
-    on_call.wait_for("once: resolved", 1)
+    on_call.wait_for_end("once: resolved")
 
 
 def test_each_fault_and_its_end_are_told_once_and_again_if_it_returns(on_call: OnCall) -> None:
@@ -215,7 +236,7 @@ def test_a_work_pool_without_a_worker_is_told_unless_one_is_back_soon(on_call: O
     send("not-ready")
     on_call.wait_for("lambda has no worker", 1)
     send("ready")
-    on_call.wait_for("lambda has a worker again", 1)
+    on_call.wait_for_end("lambda has a worker again")
 
 
 def test_the_runs_of_a_lost_worker_end_after_the_time_without_a_heartbeat(on_call: OnCall) -> None:

@@ -120,6 +120,8 @@ def test_a_repair_waits_for_approval_and_ends_if_the_fault_has_gone(service: Ser
     service.check()
     assert "the fault has gone" in service.wait_for_state(unneeded, "Skipped")
     service.wait_for_message("resolved after")
+    service.check()  # the watcher would not need that
+    assert "the fault has gone" in service.wait_for_message(f"Run {unneeded['id']} is Skipped")
 
     service.empty("etcd-02")
     service.check()
@@ -143,7 +145,7 @@ def test_a_repair_waits_for_approval_and_ends_if_the_fault_has_gone(service: Ser
     assert len(service.list_repairs()) == 2
 
     bodies = {name: sorted(message["body"] for message in hook.bodies) for name, hook in service.webhooks.items()}
-    assert len(bodies["real"]) == 9, "three faults, two plans, two replacements, and two ends"
+    assert len(bodies["real"]) == 10, "three faults, two plans, two replacements, and three ends"
     assert bodies == {"real": bodies["real"], "all": bodies["real"], "other": []}
 
     deployment = site.request("/deployments/name/replace-member/replace-member")
@@ -152,10 +154,12 @@ def test_a_repair_waits_for_approval_and_ends_if_the_fault_has_gone(service: Ser
     service.wait_for_state(unwanted, "AwaitingApproval")
     site.run(*CLI, "approve", "real", unwanted["id"], "--reject")
     assert f"rejected by {describe_local_user()}" in service.wait_for_state(unwanted, "Rejected")
+    service.check()
+    service.wait_for_message(f"Run {unwanted['id']} is Rejected")
 
     (site.directory / "clusters/real.yaml").write_text("typo: 1")
     deployment = site.request("/deployments/name/check-cluster/real-check-cluster")
     service.wait_for_state(site.request(f"/deployments/{deployment['id']}/create_flow_run", {}), "BadInput")
-    service.wait_for_message("its flows can't run")  # the server sends it, as the run knows no receiver
+    service.wait_for_message("its flows can't run")  # through the registered block, as the run knows no receiver
     message = service.webhooks["real"].bodies[-1]
     assert (message["cluster"], message["severity"], message["status"]) == ("real", "warning", "open")

@@ -11,18 +11,23 @@ import pytest
 
 from flows.declarations.backups import DisasterRestore
 from flows.declarations.clusters import CheckCluster
-from flows.runtime.notifications import call_heartbeats, notify_at_end
+from flows.runtime.heartbeat import call_heartbeats
+from flows.runtime.notifications import notify_at_end
 from tasks.base.config.cluster import Cluster
+from tasks.base.config.current_cluster import use_cluster
 from tasks.base.config.load import load_cluster
-from tasks.base.config.monitoring import SlackSettings
+from tasks.base.config.monitoring import MonitoringSettings, SlackSettings
 from tasks.base.config.secrets import SecretRef
 from tasks.base.notifications import delivery
-from tasks.base.notifications.delivery import LocalQueue, deliver_messages, queue_notification
+from tasks.base.notifications.delivery import LocalQueue, deliver_messages, list_senders, queue_notification
+from tasks.base.notifications.sending import NotAnswered
 from tasks.base.output.incidents import Notification, Severity
 from tasks.base.run import Run
 from tasks.errors import CommandFailed
 from tasks.health.checks.receivers import receiver_finding
 from tests.support.config.cluster_files import MINIMAL
+from tests.support.monitoring.plans import make_monitored_cluster
+from tests.support.ports import free_port
 from tests.support.prefect.webhooks import Webhook
 
 
@@ -40,9 +45,8 @@ class Site:
 
     def deliver(self, patience_seconds: float = 0) -> list[str]:
         """Return the refusals of the messages that still wait."""
-        return [
-            message.refusal for message in deliver_messages(LocalQueue(self.cluster), self.cluster, patience_seconds)
-        ]
+        waiting = deliver_messages(LocalQueue(self.cluster), list_senders(self.cluster), patience_seconds)
+        return [message.refusal for message in waiting]
 
 
 @pytest.fixture
@@ -94,6 +98,23 @@ def test_a_receiver_that_refuses_each_text_loses_none(site: Site) -> None:
     assert [(message["subject"], message["body"]) for message in site.chat.bodies] == [("fault", ""), ("end", "")]
 
 
+def test_a_receiver_that_does_not_answer_gets_a_message_less_and_less_often(site: Site) -> None:
+    site.queue("fault", severity="warning")
+    queue, attempts = LocalQueue(site.cluster), list[Notification]()
+    (message,) = queue.read()
+    queue.put(message.model_copy(update={"queued": message.queued - timedelta(1)}))
+
+    def send_without_answer(notification: Notification) -> None:
+        attempts.append(notification)
+        raise NotAnswered("no answer")
+
+    for _ in range(3):
+        (waiting,) = deliver_messages(queue, {"chat": send_without_answer})
+    assert len(attempts) == 1
+    queue.put(waiting.model_copy(update={"paused_until": message.queued}))
+    assert site.deliver() == []
+
+
 def test_a_sender_that_was_overtaken_brings_no_message_back(site: Site) -> None:
     site.queue("fault", severity="warning")
     queue = LocalQueue(site.cluster)
@@ -126,6 +147,26 @@ def test_the_heartbeat_is_withheld_while_a_message_waits(site: Site) -> None:
     assert (len(site.heartbeat.bodies), list_subjects(site.chat)) == (1, ["fault"])
 
 
+def test_with_a_monitoring_host_the_check_leaves_the_calls_to_alertmanager(site: Site, tmp_path: Path) -> None:
+    """The metrics go to a directory first, so that the host need not respond."""
+    monitor = make_monitored_cluster().monitoring_host
+    assert monitor
+    host = replace(monitor.host, address="127.0.0.1", ssh=monitor.host.ssh.replace(port=free_port()))
+    cluster = replace(
+        site.cluster,
+        monitoring=MonitoringSettings(textfile_directory=tmp_path),
+        monitoring_host=replace(monitor, host=host),
+        retries=site.cluster.retries.replace(attempts=1),
+    )
+    for obstacle in ("there is no backup", ""):
+        with use_cluster(cluster):
+            call_heartbeats(cluster, obstacle)
+        metrics = (tmp_path / "etcd_flows_prod-a.prom").read_text()
+        assert "heartbeat_withheld_timestamp_seconds{" in metrics
+        assert ("heartbeat_timestamp_seconds{" in metrics) == (not obstacle)
+    assert not site.heartbeat.bodies
+
+
 def test_the_check_reports_a_receiver_that_keeps_refusing_or_lacks_its_secret(site: Site) -> None:
     site.chat.is_down = lambda: True
     site.queue("fault", severity="warning")
@@ -134,6 +175,7 @@ def test_the_check_reports_a_receiver_that_keeps_refusing_or_lacks_its_secret(si
     receiver, overdue = site.cluster.receivers[0], message.model_copy(update={"queued": message.queued - timedelta(1)})
     assert receiver_finding(site.cluster, receiver, [message]).level == "ok"
     assert "HTTP status 503" in str(receiver_finding(site.cluster, receiver, [overdue]).text)
+    assert "--notify none" in str(receiver_finding(site.cluster, None, [overdue]).remedy)
     slack = SlackSettings.model_construct(url=SecretRef("env", "NO_SUCH_URL"), channel="#etcd")
     assert receiver_finding(site.cluster, receiver.replace(slack=slack), []).level == "error"
 

@@ -26,6 +26,17 @@ from tests.support.ports import free_port
 
 SECRET = "s3 c%41r+e&t=/@:{{body}}"
 SUBJECT = "Test message from etcd-flows (prod-a)"
+#: The status and the target, by the path.
+REDIRECTS = {
+    "/moved": (301, "/new"),
+    "/temporary": (307, "/new"),
+    "/slash": (302, "/slash/"),
+    "/elsewhere": (302, "http://localhost:{port}/elsewhere"),
+    "/script": (302, "/result"),
+    "/done": (303, "/result"),
+    "/proxy": (302, "/login"),
+    "/loop": (308, "/loop"),
+}
 
 
 class Request(NamedTuple):
@@ -52,8 +63,19 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
         def do_POST(self) -> None:
             body = json.loads(self.rfile.read(int(self.headers["content-length"])))
             requests.append(Request(self.path, self.headers["authorization"], body))
-            self.send_response(403 if "refuse" in self.path else 200)
+            if "slow" in self.path:
+                self.rfile.read(1)  # until the client gives up
+            elif redirect := self.headers["host"].startswith("127.") and REDIRECTS.get(self.path):
+                self.send_response(redirect[0])
+                self.send_header("Location", redirect[1].format(port=listener.server_address[1]))
+            else:
+                self.send_response(403 if "refuse" in self.path else 200)
             self.end_headers()
+
+        def do_GET(self) -> None:
+            self.send_response(200)
+            self.end_headers()
+            self.wfile.write(b"<html>Log in" if self.path == "/login" else b"ok")
 
         def log_message(self, *args: object) -> None:
             pass
@@ -93,6 +115,35 @@ def test_a_webhook_gets_subject_and_body_at_its_exact_url(
     assert (request.path, request.authorization) == (path, f"Bearer {SECRET}")
     assert request.body.keys() == {"subject", "body", "cluster", "severity", "status", "id"}
     assert request.body["subject"] == SUBJECT
+
+
+@pytest.mark.parametrize(
+    ("path", "posts"),
+    [
+        ("/moved", [("/moved", True), ("/new", True)]),
+        ("/temporary", [("/temporary", True), ("/new", True)]),
+        ("/slash", [("/slash", True), ("/slash/", True)]),
+        ("/elsewhere", [("/elsewhere", True), ("/elsewhere", False)]),
+        ("/script", [("/script", True)]),
+        ("/done", [("/done", True)]),
+    ],
+)
+def test_a_redirect_is_followed_and_only_the_named_server_gets_the_token(
+    path: str, posts: list[tuple[str, bool]], server: Server, tmp_path: Path
+) -> None:
+    send(tmp_path, f"webhook: {{url: '{server.url}{path}', token: env:SECRET}}")
+    assert [(request.path, bool(request.authorization)) for request in server.requests] == posts
+    assert {request.body["subject"] for request in server.requests} == {SUBJECT}
+
+
+@pytest.mark.parametrize(("path", "reason"), [("/proxy", "a web page"), ("/loop", "308"), ("/slow", "no answer")])
+def test_a_login_page_a_loop_or_silence_is_no_acceptance(
+    path: str, reason: str, server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if path == "/slow":
+        monkeypatch.setattr(sending, "ANSWER_SECONDS", 0.2)
+    with pytest.raises(EtcdFlowsError, match=reason):
+        send(tmp_path, f"webhook: {{url: '{server.url}{path}'}}")
 
 
 def test_slack_gets_a_text_for_the_channel(server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

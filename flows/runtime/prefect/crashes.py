@@ -11,8 +11,11 @@ from prefect.events.schemas.automations import AutomationCore
 
 from flows.declarations.backups import ContinuousBackup, SnapshotBackup
 from flows.declarations.clusters import CheckCluster
+from flows.runtime.prefect.audiences import read_automations
 from flows.runtime.prefect.incidents import publish_news
+from flows.runtime.prefect.server_messages import SERVER_ATTEMPT_TIME, queue_server_messages
 from tasks.base.output.incidents import REMINDER_INTERVAL, IncidentKey, IncidentKind, News
+from tasks.base.polling import poll_for
 from tasks.base.run import current_run
 
 CRASH_KIND = IncidentKind("A run of etcd-flows crashed", "A run of etcd-flows works again")
@@ -28,17 +31,17 @@ def publish_end_of_crashes(client: SyncPrefectClient, run: FlowRun, flow_name: s
     cluster = str(run.parameters["cluster"])
     if flow_name not in FREQUENT_FLOWS or not _was_crash_reported(client, run, flow_name):
         return
+    for _ in poll_for(2 * SERVER_ATTEMPT_TIME.total_seconds(), interval=2):
+        if queue_server_messages(client):  # the start comes first
+            break
     text = f"{cluster}: resolved. {flow_name} runs again."
     news = News(cluster, IncidentKey("crash", flow_name), CRASH_KIND, text, is_end=True)
     publish_news(client, "incident.resolved", news, current_run().cluster)
     # Prefect forgets that an automation has fired when that is saved.
-    offset = 0
-    while page := client.read_automations(limit=200, offset=offset):
-        offset += len(page)
-        for automation in page:
-            if automation.name.startswith(REPEATED_CRASH_AUTOMATION):
-                fields = automation.model_dump(include={"name", "description", "enabled", "trigger", "actions"})
-                client.update_automation(automation.id, AutomationCore.model_validate(fields))
+    for automation in read_automations(client):
+        if automation.name.startswith(REPEATED_CRASH_AUTOMATION):
+            fields = automation.model_dump(include={"name", "description", "enabled", "trigger", "actions"})
+            client.update_automation(automation.id, AutomationCore.model_validate(fields))
 
 
 def _was_crash_reported(client: SyncPrefectClient, run: FlowRun, flow_name: str) -> bool:

@@ -40,10 +40,10 @@ def publish_run_success(run: FlowRun) -> None:
     passed = [("run.failed", flow_name), ("cluster.unhealthy", _FILE_CHECK)]
     if flow_name == CheckCluster.flow.name:  # its verdict has the cluster's name, which may not be that of the file
         passed.append(("cluster.unhealthy", "run"))
-    publish_passed(str(run.parameters["cluster"]), *passed)
     if flow_name != ContinuousBackup.flow.name:  # that does it at its start
         with suppress(httpx.HTTPError, PrefectException), get_client(sync_client=True) as client:
             publish_end_of_crashes(client, run, flow_name)
+    publish_passed(str(run.parameters["cluster"]), *passed)  # last, since it delivers all that waits
 
 
 def publish_run_failure(run: FlowRun, error: Exception) -> None:

@@ -4,20 +4,19 @@ import hashlib
 import json
 from collections.abc import Iterator
 from contextlib import suppress
+from datetime import UTC, datetime
 
 from prefect.client.orchestration import SyncPrefectClient
+from prefect.client.schemas.filters import FlowRunFilter
 from prefect.events import Event, Resource
 from prefect.exceptions import ObjectNotFound
 from pydantic import ValidationError
 
 from flows.runtime.prefect.links import is_link_for_others
-from flows.runtime.prefect.message_queue import SharedQueue, read_variables, write_variable
+from flows.runtime.prefect.message_queue import queue_news, read_variables, write_variable
 from tasks.base.config.cluster import Cluster
-from tasks.base.notifications.delivery import list_notified_receivers, queue_notification
-from tasks.base.notifications.sending import check_receiver_secrets
-from tasks.base.output.events import EVENT_NAME_PREFIX, SENDER_LABEL, EventName, describe_resource
+from tasks.base.output.events import EVENT_NAME_PREFIX, EventName, describe_resource
 from tasks.base.output.incidents import CheckResults, IncidentKey, News, OpenIncident, plan_incident_changes
-from tasks.errors import InputError
 
 _INCIDENT_TAG = "etcd-flows-incident"
 
@@ -37,7 +36,7 @@ def apply_check_results(
     The message comes first: if the run is killed in between, a repeated message is better than a missing one.
 
     Args:
-        cluster: See :func:`publish_news`.
+        cluster: See :func:`queue_news`.
         run_url: The page of the run that has the results; empty if it has none.
     """
     cluster_name = results.cluster
@@ -46,35 +45,64 @@ def apply_check_results(
             body = f"{text}\nRun: {run_url}" if is_link_for_others(run_url) else text
             news = News(cluster_name, incident.key, incident.kind, body, is_end)
             publish_news(client, "incident.resolved" if is_end else "incident.opened", news, cluster)
-        name = _format_variable_name(cluster_name, incident.key)
-        if is_end:
-            with suppress(ObjectNotFound):  # another run has seen the end, too
-                client.delete_variable_by_name(name)
-        else:
-            write_variable(client, name, incident.model_dump(mode="json"), _INCIDENT_TAG, incident.cluster)
+        _store_incident(client, incident, is_end=is_end)
 
 
-def publish_news(client: SyncPrefectClient, name: EventName, news: News, cluster: Cluster | None) -> None:
-    """Queue a message for the receivers, and send its event, for ``--notify`` and other automations.
-
-    Args:
-        cluster: None if the run has no valid cluster file. Then, and if it lacks the secrets of all receivers, the
-            event asks Prefect's server to send the message, with the receivers that were last registered.
-    """
-    if cluster:
-        queue_notification(SharedQueue(client, cluster.name), cluster, news.to_notification())
-    sender = "run" if cluster and _can_reach_anybody(cluster) else "server"
-    resource = Resource({**describe_resource(news.cluster, news.kind.severity), SENDER_LABEL: sender})
+def publish_news(
+    client: SyncPrefectClient, name: EventName, news: News, cluster: Cluster | None, *, is_for_receivers: bool = True
+) -> None:
+    """Queue a message (see :func:`queue_news`), and send its event, for the automations of users."""
+    queue_news(client, news, cluster, is_for_receivers=is_for_receivers)
+    resource = Resource(describe_resource(news.cluster, news.kind.severity))
     event = Event(event=f"{EVENT_NAME_PREFIX}{name}", resource=resource, payload=news.to_payload())
     client.request("POST", "/events", json=[event.model_dump(mode="json")])
 
 
-def _can_reach_anybody(cluster: Cluster) -> bool:
-    for receiver in list_notified_receivers(cluster):
-        with suppress(InputError):
-            check_receiver_secrets(receiver)
-            return True
-    return False
+def publish_notice(client: SyncPrefectClient, news: News, cluster: Cluster | None, run_id: str) -> None:
+    """Publish that a run waits for approval, or its result.
+
+    The waiting is an incident, whose causes are the ids of the runs: no code of a run executes when it is rejected.
+    """
+    publish_news(client, "notice", news, cluster)
+    if news.is_announcement and not news.is_end:  # a failure has another id
+        return
+    earlier = [incident for incident in read_incidents(client, news.cluster) if incident.key == news.key]
+    run_ids = {cause for incident in earlier for cause in incident.causes}
+    run_ids, now = run_ids - {run_id} if news.is_end else run_ids | {run_id}, datetime.now(UTC)
+    incident = OpenIncident(
+        cluster=news.cluster,
+        key=news.key,
+        kind=earlier[0].kind if earlier else news.kind,
+        summary="a plan waits for approval",
+        opened=now,
+        reported=now,
+        causes=tuple(sorted(run_ids)),
+    )
+    _store_incident(client, incident, is_end=not run_ids)
+
+
+def close_ended_approvals(client: SyncPrefectClient, cluster: Cluster) -> None:
+    """End each incident about approvals whose runs have all ended, in whatever way."""
+    for incident in read_incidents(client, cluster.name):
+        if incident.key.event != "notice":
+            continue
+        runs = client.read_flow_runs(flow_run_filter=FlowRunFilter.model_validate({"id": {"any_": incident.causes}}))
+        states = {run.id: run.state for run in runs if run.state}
+        if all(state.is_final() for state in states.values()):
+            ends = (f"Run {run_id} is {state.name}: {state.message or ''}" for run_id, state in states.items())
+            lines = [f"{cluster.name}: {incident.key.check} no longer waits for approval."]
+            text = "\n".join([*lines, *(end.partition("\n")[0].removesuffix(": ") for end in ends)])
+            publish_news(client, "notice", News(cluster.name, incident.key, incident.kind, text, is_end=True), cluster)
+            _store_incident(client, incident, is_end=True)
+
+
+def _store_incident(client: SyncPrefectClient, incident: OpenIncident, *, is_end: bool) -> None:
+    name = _format_variable_name(incident.cluster, incident.key)
+    if is_end:
+        with suppress(ObjectNotFound):  # another run has seen the end, too
+            client.delete_variable_by_name(name)
+    else:
+        write_variable(client, name, incident.model_dump(mode="json"), _INCIDENT_TAG, incident.cluster)
 
 
 def _format_variable_name(cluster_name: str, key: IncidentKey) -> str:

@@ -29,10 +29,16 @@ from flows.declarations.options import SHARED_DEPLOYMENT_TAG
 from flows.runtime.overview_line import LinePart, LineSubject, OverviewWriter
 from flows.runtime.prefect.advice import DeployedCluster
 from flows.runtime.prefect.graph import TaskGraph
-from flows.runtime.prefect.incidents import apply_check_results, publish_news, read_incidents
+from flows.runtime.prefect.incidents import (
+    apply_check_results,
+    close_ended_approvals,
+    publish_news,
+    publish_notice,
+    read_incidents,
+)
 from flows.runtime.prefect.links import OVERVIEW_PAGE_TITLE, format_ui_link
 from flows.runtime.prefect.logs import STEP_LOGGER_NAME, write_run_log
-from flows.runtime.prefect.message_queue import open_shared_queue
+from flows.runtime.prefect.message_queue import SharedQueue, deliver_shared_messages, open_own_client
 from flows.runtime.prefect.overview import (
     append_overview_link,
     find_overview_page,
@@ -41,11 +47,11 @@ from flows.runtime.prefect.overview import (
     update_line,
 )
 from flows.runtime.prefect.recorders import FAULT_SINCE_LABEL, is_unattended
+from flows.runtime.prefect.server_messages import queue_server_messages
 from flows.runtime.prefect.snapshot_list import update_snapshots
+from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Wording
-from tasks.base.notifications.delivery import deliver_messages
-from tasks.base.output.events import publish_event
-from tasks.base.output.incidents import CheckResults, News, QueuedMessage
+from tasks.base.output.incidents import NOTIFY_RECEIVER, CheckResults, News, QueuedMessage
 from tasks.base.output.plain import format_plain
 from tasks.base.output.progress import (
     UNLOGGED_KINDS,
@@ -170,38 +176,42 @@ class PrefectRun(Run, OverviewWriter):
 
     def report_checks(self, results: CheckResults) -> None:
         """Send the results as the artifacts are sent: in order, and again until the API is available."""
-        self._report(lambda client: apply_check_results(client, results, self.cluster, self.url))
+        self._report(results.cluster, lambda client: apply_check_results(client, results, self.cluster, self.url))
 
     def report_news(self, news: News, *, is_patient: bool = True) -> None:
         """Send it in order with the results of checks."""
         if self.deployed:
-            self._report(lambda client: publish_news(client, "notice", news, self.cluster), is_patient=is_patient)
+            request = partial(publish_notice, news=news, cluster=self.cluster, run_id=self.id)
         else:
-            publish_event("notice", news.cluster, news.to_payload())
+            request = partial(publish_news, name="notice", news=news, cluster=self.cluster, is_for_receivers=False)
+        self._report(news.cluster, request, is_patient=is_patient)
 
-    def _report(self, request: Callable[[SyncPrefectClient], None], *, is_patient: bool = True) -> None:
-        """Make a request that may queue messages, and then deliver all that are waiting."""
-        deliver = partial(self._deliver, DELIVERY_PATIENCE_SECONDS if is_patient and self.deployed else 0)
+    def _report(self, file: str, request: Callable[[SyncPrefectClient], None], *, is_patient: bool = True) -> None:
+        """Make a request that may queue messages, and then deliver all that are waiting.
+
+        Args:
+            file: The name of the cluster's file, in case that is invalid.
+        """
+        patience_seconds = DELIVERY_PATIENCE_SECONDS if is_patient and self.deployed else 0
 
         def request_and_deliver(client: SyncPrefectClient) -> None:
+            if self.deployed:  # what the watcher does, where there is one; it must not keep the request from being made
+                with suppress(httpx.HTTPError, PrefectException, ValueError):
+                    queue_server_messages(client)
+                    if self.cluster:
+                        close_ended_approvals(client, self.cluster)
             request(client)
-            # Its own thread: a receiver that does not answer must not hold up the next result.
-            running = [delivery for delivery in self._deliveries if not delivery.done()]
-            self._deliveries = [*running, start_in_daemon_thread(deliver, "delivery")]
+            # Their own threads: a receiver that does not answer must not hold up the next result.
+            self._deliveries = [delivery for delivery in self._deliveries if not delivery.done()] + [
+                start_in_daemon_thread(partial(_deliver, source, patience_seconds), "delivery")
+                for source in (self.cluster or file, NOTIFY_RECEIVER)
+            ]
 
         outbox = ArtifactOutbox() if self._ended.is_set() else self._outbox
         outbox.add_request(f"incidents {uuid4()}", request_and_deliver)
         if outbox is not self._outbox:
             outbox.close(wait=self.deployed)
             self.wait_for_delivery()
-
-    def _deliver(self, patience_seconds: float) -> bool:
-        """Return whether no message is left."""
-        if not (self.cluster and self.cluster.receivers):
-            return True
-        with suppress(httpx.HTTPError, PrefectException), open_shared_queue(self.cluster.name) as queue:
-            return not deliver_messages(queue, self.cluster, patience_seconds)
-        return False
 
     def has_open_incident(self, event: str) -> bool:
         """Ask the API; False if that fails."""
@@ -216,8 +226,8 @@ class PrefectRun(Run, OverviewWriter):
     def read_waiting_messages(self) -> list[QueuedMessage]:
         """Ask the API; none if that fails."""
         if self.cluster:
-            with suppress(httpx.HTTPError, PrefectException), open_shared_queue(self.cluster.name) as queue:
-                return queue.read()
+            with suppress(httpx.HTTPError, PrefectException), open_own_client() as client:
+                return [*SharedQueue(client, self.cluster.name).read(), *SharedQueue(client, NOTIFY_RECEIVER).read()]
         return []
 
     def wait_for_delivery(self) -> bool:
@@ -225,7 +235,7 @@ class PrefectRun(Run, OverviewWriter):
         if not self._outbox.flush(wait=self.deployed):
             return False
         are_delivered = [delivery.result() for delivery in self._deliveries]
-        return not are_delivered or are_delivered[-1]
+        return all(are_delivered[-2:])  # the last one for each queue
 
     def find_last_event(self, event: str, resource: Mapping[str, str]) -> str:
         """Ask the API. If that fails, return this run's id: a repeated message is better than a missing one."""
@@ -246,6 +256,13 @@ class PrefectRun(Run, OverviewWriter):
         super().close()
         if self._outbox.close(wait=self.deployed):
             self.wait_for_delivery()
+
+
+def _deliver(source: Cluster | str, patience_seconds: float) -> bool:
+    """Return whether no message is left."""
+    with suppress(httpx.HTTPError, PrefectException):
+        return not deliver_shared_messages(source, patience_seconds)
+    return False
 
 
 @contextmanager

@@ -307,7 +307,7 @@ class AlertReceiver(ConfigSection):
     heartbeat: bool = config_field(
         False,
         "Whether this is an external heartbeat service, which notifies you when its calls stop. Each check calls it "
-        "while backups and messages work; Alertmanager, every few minutes. Default: false.",
+        "while backups and messages work; with a monitoring host, Alertmanager does that instead. Default: false.",
         True,
     )
     webhook: WebhookSettings | None = config_field(

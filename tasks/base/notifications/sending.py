@@ -25,8 +25,11 @@ from tasks.base.config.secrets import SecretRef, resolve_secret
 from tasks.base.output.incidents import Notification, Severity
 from tasks.errors import EtcdFlowsError, InputError
 
-#: Seconds for a receiver to answer.
+#: Seconds for a receiver to accept a connection, and for each answer of a mail server.
 TIMEOUT_SECONDS = 10.0
+#: Seconds for a receiver to answer once it has the message: some do their work first.
+ANSWER_SECONDS = 45.0
+_MAX_REDIRECTS = 5
 #: On this port, a mail server expects TLS from the start, without STARTTLS (RFC 8314).
 IMPLICIT_TLS_PORT = 465
 _OPSGENIE_PRIORITIES: dict[Severity, str] = {"critical": "P1", "warning": "P3", "info": "P5"}
@@ -42,6 +45,10 @@ class NotAccepted(EtcdFlowsError):
 
 class ContentRefused(NotAccepted):
     """The receiver may accept another text: this one may be too long for it, or look like spam or an attack."""
+
+
+class NotAnswered(NotAccepted):
+    """The receiver may have the message, but has not said so in time."""
 
 
 class Request(NamedTuple):
@@ -64,7 +71,7 @@ def send_notification(receiver: AlertReceiver, notification: Notification) -> No
         _send_mail(settings, notification)
         return
     for request in _build_requests(settings, notification):
-        _post(request)
+        post_request(request)
 
 
 def check_receiver_secrets(receiver: AlertReceiver) -> None:
@@ -108,9 +115,8 @@ def _build_requests(
         case WebhookSettings():
             yield build_webhook_request(settings, notification)
         case SlackSettings():
-            # Slack would read <!channel> and links in what a host has reported.
-            text = html.escape(f"*{notification.subject}*\n{notification.body}", quote=False)
-            yield Request(read_url(settings.url), {"channel": settings.channel, "text": text}, {})
+            content = {"channel": settings.channel, "text": format_slack_text(notification)}
+            yield Request(read_url(settings.url), content, {})
         case _:
             key = read_token(settings.key)
             if notification.status == "open" or notification.is_announcement:  # a pager shows no end without a start
@@ -119,11 +125,16 @@ def _build_requests(
                 yield build_pager_closing(settings, key, notification)
 
 
+def format_slack_text(notification: Notification) -> str:
+    """Return the escaped text: Slack would read <!channel> and links in what a host has reported."""
+    return html.escape(f"*{notification.subject}*\n{notification.body}", quote=False)
+
+
 def build_webhook_request(settings: WebhookSettings, notification: Notification) -> Request:
     """Return the request with the documented fields."""
     url = read_url(settings.secret_url) if settings.secret_url else str(settings.url)
     headers = {"Authorization": f"Bearer {read_token(settings.token)}"} if settings.token else {}
-    return Request(url, notification.model_dump(exclude={"is_announcement"}), headers)
+    return Request(url, notification.to_json(), headers)
 
 
 def build_pager_opening(
@@ -160,15 +171,45 @@ def build_pager_closing(
     return Request(url, {"note": notification.body, "source": "etcd-flows"}, {"Authorization": f"GenieKey {key}"})
 
 
-def _post(request: Request) -> None:
+def post_request(request: Request) -> None:
+    """Return only if the server has accepted it.
+
+    Raises:
+        NotAccepted: It has not.
+    """
     try:
-        with httpx.Client(timeout=TIMEOUT_SECONDS) as client:
-            response = read_response(client, "POST", request.url, json=request.content, headers=request.headers)
+        with httpx.Client(timeout=httpx.Timeout(TIMEOUT_SECONDS, read=ANSWER_SECONDS)) as client:
+            response = _follow_redirects(client, request)
+    except httpx.ReadTimeout:
+        raise NotAnswered(f"no answer within {ANSWER_SECONDS:g} s") from None
     except (httpx.HTTPError, httpx.InvalidURL, OSError, ValueError) as error:  # their texts may have the URL or a token
         raise NotAccepted(f"no response ({type(error).__name__})") from None
-    if not response.is_success:  # also a redirect, after which a client would send a GET without the message
+    if not response.is_success:
         refusal = ContentRefused if response.status_code in _CONTENT_STATUSES else NotAccepted
         raise refusal(f"HTTP status {response.status_code}")
+    if response.request.method == "GET" and response.content.lstrip().startswith(b"<"):
+        raise NotAccepted("it redirects to a web page, such as that of a login")
+
+
+def _follow_redirects(client: httpx.Client, request: Request) -> httpx.Response:
+    """The message goes to an address that has moved. Any other redirect leads to its result, which a GET fetches."""
+    url, headers, content = httpx.URL(request.url), request.headers, request.content
+    for _ in range(_MAX_REDIRECTS):
+        response = read_response(client, "POST" if content else "GET", str(url), json=content or None, headers=headers)
+        if not response.has_redirect_location:
+            break
+        target = url.join(response.headers["location"])
+        if (url.scheme, target.scheme) == ("https", "http"):
+            raise NotAccepted("it redirects to an address without TLS")
+        is_same_path = target.path.rstrip("/") == url.path.rstrip("/")
+        if response.status_code == httpx.codes.SEE_OTHER or (
+            response.status_code == httpx.codes.FOUND and not is_same_path
+        ):
+            content = {}
+        if target.host != url.host or (target.port != url.port and target.scheme == url.scheme):
+            headers = {}  # the token is only for this server
+        url = target
+    return response
 
 
 def _send_mail(settings: EmailSettings, notification: Notification) -> None:

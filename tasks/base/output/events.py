@@ -143,8 +143,6 @@ QUORUM_INCIDENT = IncidentKey("cluster.unhealthy", "quorum")
 INCIDENT_LABEL = "etcd-flows.incident"
 #: Label of the resource of an event with a message.
 SEVERITY_LABEL = "etcd-flows.severity"
-#: Likewise: who sends it to the receivers of the cluster file, `run` or `server`.
-SENDER_LABEL = "etcd-flows.sender"
 
 
 def publish_event(event: EventName, cluster_name: str, payload: Mapping[str, Any]) -> None:

@@ -19,6 +19,9 @@ REMINDER_INTERVAL = timedelta(hours=23)
 #: An incident is stored in a variable of Prefect, which holds 5000 characters of JSON.
 _MAX_SUMMARY_LENGTH, _MAX_CAUSES = 200, 20
 
+#: Stands for the block of ``--notify``, as the name of a receiver and of its queue.
+NOTIFY_RECEIVER = "--notify"
+
 #: From the lowest to the highest.
 Severity = Literal["info", "warning", "critical"]
 
@@ -61,6 +64,10 @@ class Notification(BaseModel, frozen=True):
     id: str
     is_announcement: bool = False
 
+    def to_json(self) -> dict[str, str]:
+        """Return what a webhook gets."""
+        return self.model_dump(exclude={"is_announcement"})
+
 
 class QueuedMessage(BaseModel, frozen=True):
     """A message that one receiver has yet to accept.
@@ -68,6 +75,7 @@ class QueuedMessage(BaseModel, frozen=True):
     Attributes:
         key: Identifies it in its queue.
         refusal: Why the last attempt has failed; empty if there was none.
+        paused_until: No attempt is made before this time.
     """
 
     key: str
@@ -75,6 +83,7 @@ class QueuedMessage(BaseModel, frozen=True):
     queued: datetime
     notification: Notification
     refusal: str = ""
+    paused_until: datetime | None = None
 
 
 class News(NamedTuple):
@@ -98,7 +107,7 @@ class News(NamedTuple):
         }
 
     def to_notification(self) -> Notification:
-        """Return the message, with the subject and the id that Prefect's server would make of the event."""
+        """Return the message, with the subject and the id that its event has in parts."""
         payload = self.to_payload()
         return Notification(
             subject=f"{payload['title']} ({payload['about']})",

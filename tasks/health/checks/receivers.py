@@ -8,9 +8,9 @@ from urllib.parse import urlsplit
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.monitoring import AlertReceiver, OpsgenieSettings
 from tasks.base.findings import Finding
-from tasks.base.messages import Command, Message
+from tasks.base.messages import NO_CLUSTER, Command, Message
 from tasks.base.notifications.delivery import LocalQueue
-from tasks.base.output.incidents import QueuedMessage
+from tasks.base.output.incidents import NOTIFY_RECEIVER, QueuedMessage
 from tasks.base.output.units import format_time
 from tasks.base.run import current_run
 from tasks.errors import InputError
@@ -24,19 +24,24 @@ MAX_REFUSAL_TIME = timedelta(minutes=10)
 _OPSGENIE_SUCCESSOR = "https://api.atlassian.com/jsm/ops/integration/"
 
 
-def _each_receiver(observation: Observation) -> Iterator[tuple[Cluster, AlertReceiver, list[QueuedMessage]]]:
-    cluster = observation.cluster
-    if not cluster.receivers:
-        return
-    messages = current_run().read_waiting_messages()
-    with suppress(OSError):
-        messages += LocalQueue(cluster).read()
+def _each_receiver(observation: Observation) -> Iterator[tuple[Cluster, AlertReceiver | None, list[QueuedMessage]]]:
+    cluster, messages = observation.cluster, current_run().read_waiting_messages()
+    if cluster.receivers:
+        with suppress(OSError):
+            messages += LocalQueue(cluster).read()
     for receiver in cluster.receivers:
         yield cluster, receiver, [message for message in messages if message.receiver == receiver.name]
+    if waiting := [message for message in messages if message.receiver == NOTIFY_RECEIVER]:
+        yield cluster, None, waiting
 
 
-def receiver_finding(cluster: Cluster, receiver: AlertReceiver, waiting: Sequence[QueuedMessage]) -> Finding:
-    """Whether this process has the receiver's secrets, and the receiver accepts its messages."""
+def receiver_finding(cluster: Cluster, receiver: AlertReceiver | None, waiting: Sequence[QueuedMessage]) -> Finding:
+    """Whether this process has the secrets of a receiver (None for ``--notify``), and that accepts its messages."""
+    if receiver is None:
+        removal = Command("deploy", "--notify", "none", cluster=NO_CLUSTER)
+        return _judge_waiting(
+            "the block of --notify", waiting, Message("correct it in Prefect's UI, or run: ", removal)
+        )
     if needs_block(receiver) and not current_run().deployed:
         return Finding.skipped(f"the receiver {receiver.name} is not checked: its secret is in a block of Prefect")
     try:
@@ -48,14 +53,16 @@ def receiver_finding(cluster: Cluster, receiver: AlertReceiver, waiting: Sequenc
             return Finding.warning(text, error.remedy or "correct that secret")
         text = Message(f"the receiver {receiver.name} can't be notified: ", error.message)
         return Finding.error(text, error.remedy or "correct that secret")
+    remedy = Message("correct it, then run: ", Command("test-receivers", cluster=cluster))
+    return _judge_waiting(f"the receiver {receiver.name}", waiting, remedy)
+
+
+def _judge_waiting(name: str, waiting: Sequence[QueuedMessage], remedy: Message) -> Finding:
     for message in waiting:
         if message.refusal and datetime.now(UTC) - message.queued > MAX_REFUSAL_TIME:
             since = format_time(message.queued.timestamp())
-            return Finding.error(
-                f"the receiver {receiver.name} has accepted no message since {since}: {message.refusal}",
-                Message("correct it, then run: ", Command("test-receivers", cluster=cluster)),
-            )
-    return Finding.ok(f"the receiver {receiver.name} has its secrets, and no overdue message")
+            return Finding.error(f"{name} has accepted no message since {since}: {message.refusal}", remedy)
+    return Finding.ok(f"{name} has its secrets, and no overdue message")
 
 
 def _each_opsgenie(observation: Observation) -> Iterator[tuple[str, OpsgenieSettings]]:

@@ -32,7 +32,7 @@ from tasks.machines.ssh.scripts import FileWrite, build_write_files_script
 from tasks.machines.ssh.shell import Shell, open_shell
 
 #: Subject of a metric: each store, each member, or something that a cluster has only one of.
-MetricGroup = Literal["store", "member", "application", "backup", "drill", "restore", "file"]
+MetricGroup = Literal["store", "member", "application", "backup", "drill", "restore", "heartbeat", "file"]
 
 #: Groups with several subjects per cluster; the label that identifies the subject is named after the group.
 MULTI_SUBJECT_GROUPS = ("store", "member")
@@ -99,6 +99,8 @@ _DEFINITIONS: tuple[tuple[MetricGroup, str, str], ...] = (
     ("restore", "restore_ended_timestamp_seconds", "When the last disaster-restore ended."),
     ("restore", "restore_writable_seconds", "Time without writes in the last restore."),
     ("restore", "restore_proven_seconds", "Time from the outage to the verified cluster in the last restore."),
+    ("heartbeat", "heartbeat_timestamp_seconds", "When a check last found that backups and messages work."),
+    ("heartbeat", "heartbeat_withheld_timestamp_seconds", "When a check last found that they don't."),
     ("file", "rto_target_seconds", "Maximum duration of a restore (drill.rto in the cluster file)."),
     ("file", "backup_age_limit_seconds", "Maximum age of the newest backup in a store."),
     ("file", "drill_age_limit_seconds", "Maximum age of the last successful drill."),
@@ -310,6 +312,12 @@ def restore_result_metrics(
         "restore_proven_seconds": verified,
     }
     return build_metric_update("restore", "", values)
+
+
+def heartbeat_metrics(now: datetime, *, is_withheld: bool) -> MetricUpdate:
+    """What a check has found; the alert EtcdWatchdog fires only while these show that the heartbeat is due."""
+    name = "heartbeat_withheld_timestamp_seconds" if is_withheld else "heartbeat_timestamp_seconds"
+    return build_metric_update("heartbeat", "", {name: now.timestamp()}, replaces_all=False)
 
 
 def configured_limit_metrics(cluster: Cluster, now: datetime) -> MetricUpdate:

@@ -364,9 +364,12 @@ hosts:
 
 watchdog:
   - alert: EtcdWatchdog
-    expr: label_replace(vector(1), "cluster", "<name>", "", "")
+    # check-cluster runs every hour. A cluster that it has never checked has only Prometheus to depend on.
+    expr: label_replace(vector(1), "cluster", "<name>", "", "") unless on() (
+      time() - etcd_flows_heartbeat_timestamp_seconds{<flows>} > 5400
+      or (etcd_flows_heartbeat_withheld_timestamp_seconds{<flows>} unless etcd_flows_heartbeat_timestamp_seconds{<flows>}))
     for: 0m
     severity: none
     summary: alerts about <name> are evaluated
-    description: "This alert always fires. Send it to an outside heartbeat service, which notifies you when it stops:
-      then Prometheus, Alertmanager or their host is down."
+    description: "This alert fires while all is well. Send it to an outside heartbeat service, which notifies you when
+      it stops: then Prometheus, Alertmanager or their host is down, or the cluster is no longer checked and backed up."

@@ -153,9 +153,13 @@ def _revisions(values: str) -> dict[str, str]:
 
 
 _CALLS = f'{FIRST_MEMBER_LABELS}, grpc_service="etcdserverpb.KV", grpc_method="Range", grpc_type="unary"'
+_HEARTBEAT = f"etcd_flows_heartbeat_timestamp_seconds{{{FLOW_LABELS}}}"
+_WITHHELD = f"etcd_flows_heartbeat_withheld_timestamp_seconds{{{FLOW_LABELS}}}"
 
 CASES = (
     AlertCase("EtcdWatchdog", "none", firing_at=0),
+    AlertCase("EtcdWatchdog", "none", {_HEARTBEAT: "0x400"}, firing_at=89, not_firing_at=91),  # the service has stopped
+    AlertCase("EtcdWatchdog", "none", {_WITHHELD: NOW, _HEARTBEAT: "_x10 600x100"}, firing_at=11, not_firing_at=9),
     AlertCase(
         "EtcdQuorumLost",
         "critical",

@@ -36,7 +36,6 @@ REPAIR_SECONDS = 600
 _UNSTORED_SECONDS = 30
 #: No fault of the soak loses data.
 _SUBJECTS_ABOUT_DATA = (INCIDENT_KINDS["changes.replaced"].title, INCIDENT_KINDS["keys.lost"].title)
-_SUBJECTS_OF_SERVER = ("No etcd backup", "No worker")
 _HANDOVER = timedelta(minutes=3)
 
 
@@ -128,44 +127,44 @@ def judge_flaky_receiver(site: SoakSite) -> Iterator[str]:
     note(f"  flaky has {len(received)} of {len(expected)} messages, after {len(site.flaky.refused)} refusals")
     if received != expected:
         yield f"the flaky receiver has {received}; expected {expected}"
+    for previous, message in pairwise([("", "", ""), *received]):
+        is_announcement = "Requested by" in message[2]
+        if message[1] == "resolved" and previous[:2] != (message[0], "open") and not is_announcement:
+            yield f"an end has come without its start: {message}"
 
 
 def _list_messages(webhook: Webhook) -> list[tuple[str, str, str]]:
-    """By incident, without repetitions, and without those about an invalid cluster file, which nobody can queue.
-
-    An end from Prefect's server may come before its start, if it comes again after it.
-    """
-    messages = [
-        (message["id"], message["status"], message["body"])
-        for message in sorted(webhook.bodies, key=lambda message: message["id"])
-        if not message["id"].endswith("cluster file)")
-    ]
-    distinct = [message for message, _ in groupby(messages)]
-    return [
-        message
-        for previous, message in pairwise([("", "", ""), *distinct])
-        if message[1] == "open" or previous[0] == message[0] or not message[0].startswith(_SUBJECTS_OF_SERVER)
-    ]
+    """By incident, and without repetitions."""
+    messages = sorted(webhook.bodies, key=lambda message: message["id"])
+    return [key for key, _ in groupby(messages, lambda message: (message["id"], message["status"], message["body"]))]
 
 
 def judge_heartbeat(site: SoakSite, cluster: str, *, is_due: bool) -> Iterator[str]:
     """Start a check, in place of the hourly one; if the heartbeat is due, more of them until the fault has ended."""
     began, deployment = time.time(), site.prefect.request(f"/deployments/name/check-cluster/{cluster}-check-cluster")
+    has_worker = any(worker.poll() is None for worker in site.workers.values())
 
     def was_called() -> bool:
         calls = zip(site.heartbeat.arrival_times, site.heartbeat.bodies, strict=False)
         return any(at > began and call["cluster"] == cluster for at, call in calls)
 
-    for _ in range(2 * ENDING_SECONDS // MESSAGE_SLACK_SECONDS if is_due else 1):
-        site.prefect.request(f"/deployments/{deployment['id']}/create_flow_run", {})
-        deadline = time.time() + MESSAGE_SLACK_SECONDS
-        while not was_called() and time.time() < deadline:
-            time.sleep(2)
-        if was_called():
-            break
-    note(f"  the heartbeat of {cluster} was {'called' if was_called() else 'not called'}")
+    def run_check() -> str:
+        run = site.prefect.request(f"/deployments/{deployment['id']}/create_flow_run", {})
+        deadline = time.time() + (HEALING_SECONDS if has_worker else 30)
+        while run["state_type"] not in ("COMPLETED", "FAILED", "CRASHED") and time.time() < deadline:
+            time.sleep(3)
+            run = site.prefect.request(f"/flow_runs/{run['id']}")
+        return str(run["state_type"])
+
+    state = run_check()
+    while is_due and not was_called() and time.time() < began + 2 * ENDING_SECONDS:
+        time.sleep(20)
+        state = run_check()
+    note(f"  the heartbeat of {cluster} was {'called' if was_called() else 'not called'}; the check is {state}")
     if was_called() != is_due:
         yield f"the heartbeat of {cluster} has {'stopped' if is_due else 'not stopped'}"
+    elif has_worker and not is_due and state not in ("COMPLETED", "FAILED"):
+        yield f"the check of {cluster} is {state}, so its silence shows nothing"
 
 
 def _is_about(subject: str, cluster: str) -> bool:

@@ -7,20 +7,17 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
-from urllib.parse import unquote
 from uuid import UUID, uuid4
 
 import pytest
 from jinja2 import StrictUndefined
 from prefect.client.schemas.objects import Flow, FlowRun
-from prefect.events import Event
 from prefect.events.actions import CallWebhook, SendNotification
 from prefect.server.schemas.responses import FlowRunResponse
 from prefect.server.utilities.user_templates import UserTemplateEnvironment
 
 from deployments.server.automations import build_automation_specs
-from deployments.server.notifications import Audience, build_automations
-from deployments.server.receivers import MessageStyle
+from deployments.server.notifications import build_automations
 from flows.check_cluster import check_cluster
 from flows.continuous_backup import continuous_backup
 from flows.declarations.backups import DisasterRestore
@@ -28,13 +25,14 @@ from flows.disaster_restore import plan_restore
 from flows.restore_drill import restore_drill
 from flows.runtime.cluster_flow import get_direct_flow
 from flows.runtime.interruption import report_interruption
+from flows.runtime.prefect.audiences import Audience, MessageStyle
 from flows.runtime.prefect.failures import publish_run_failure
 from flows.snapshot_backup import snapshot_backup
 from flows.verify_snapshots import verify_snapshots
 from tasks.base.config.load import load_cluster
 from tasks.base.config.snapshots import SigningSettings
-from tasks.base.output.events import INCIDENT_KINDS, EventName, describe_resource
-from tasks.base.output.incidents import IncidentKey, News, Notification
+from tasks.base.output.events import INCIDENT_KINDS, EventName
+from tasks.base.output.incidents import Notification
 from tasks.data.snapshots.format.signing import ensure_signing_key
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import CommandFailed, EtcdFlowsError
@@ -131,13 +129,7 @@ def build_template_context() -> dict[str, Any]:
         "parameters": {"cluster": "prod-a"},
         "state": {"type": "CRASHED", "id": uuid4(), "message": "<!channel>"},
     }
-    key, kind = IncidentKey("snapshot.failed", "store", "a/b"), INCIDENT_KINDS["snapshot.failed"]
-    payload = News("prod-a", key, kind, 'prod-a: "<!channel>"').to_payload()
-    return {
-        "flow_run": FlowRunResponse.model_validate(fields),
-        "flow": Flow(name="disaster-restore", labels={}),
-        "event": Event.model_validate({"event": "any", "resource": describe_resource("prod-a"), "payload": payload}),
-    }
+    return {"flow_run": FlowRunResponse.model_validate(fields), "flow": Flow(name="disaster-restore", labels={})}
 
 
 def list_actions(style: MessageStyle, blocks: list[UUID]) -> list[Any]:
@@ -166,20 +158,14 @@ def test_each_notification_reads_only_what_its_event_has(style: MessageStyle) ->
         assert style != "slack" or "<!channel>" not in body
         subjects[action.block_document_id].add(subject)
     if style in ("pagerduty", "opsgenie"):
-        assert {*map(unquote, subjects[resolve])} < subjects[critical], "an end has the subject of its fault"
+        assert not subjects[resolve], "an end from the server could overtake its start"
         assert "No etcd backup of prod-a" in subjects[critical] - subjects[warning]
         assert "An approval timed out (prod-a)" in subjects[warning] - subjects[critical]
-    if style == "opsgenie":
-        assert not any("/" in subject for subject in subjects[resolve])
 
 
 def test_a_webhook_gets_the_same_fields_from_the_server_as_from_a_run() -> None:
     messages = [Notification.model_validate_json(render(action.payload)) for action in list_actions("json", [uuid4()])]
-    key, kind = IncidentKey("snapshot.failed", "store", "a/b"), INCIDENT_KINDS["snapshot.failed"]
-    assert News("prod-a", key, kind, 'prod-a: "<!channel>"').to_notification() in messages
-    open_ids = {message.id for message in messages if message.status == "open"}
-    assert set() < {message.id for message in messages if message.status == "resolved"} < open_ids
-    assert [message.subject for message in messages if message.cluster != "prod-a"] == [
-        "No worker of etcd-flows is running (prod-a)",
-        "A worker of etcd-flows is running again (prod-a)",
-    ]
+    assert {message.status for message in messages} == {"open"}
+    assert any(message.body.startswith("prod-a: disaster-restore has crashed") for message in messages)
+    subjects = [message.subject for message in messages if message.cluster != "prod-a"]
+    assert subjects == ["No worker of etcd-flows is running (prod-a)"]
