@@ -15,11 +15,12 @@ from tasks.base.output.progress import emit
 from tasks.base.run import current_run, task
 from tasks.data.cluster.authority import ensure_ca_for_plan, ensure_operator_certificate
 from tasks.data.cluster.inspect import inspect_cluster
-from tasks.data.cluster.locking import Locked
+from tasks.data.cluster.locking import Locked, declare_outage
 from tasks.errors import Refused
 from tasks.machines.install.download import fetch_etcd_releases
 from tasks.machines.plans.executor import run_stages
 from tasks.machines.plans.model import Outcome, Plan, RunContext
+from tasks.machines.plans.outage import compute_outage_seconds
 from tasks.machines.plans.render import announce_plan, publish_plan
 from tasks.machines.releases.fetch import CachedRelease
 
@@ -65,7 +66,7 @@ def apply_plan[FactsT](
     if approval:
         require_approval(plan, approval)
     recheck_plan = task("recheck-plan")(replan)
-    with lock as locked:
+    with declare_outage(compute_outage_seconds(plan, cluster)), lock as locked:
         current_plan = recheck_plan(locked.facts)
         if current_plan.digest != plan.digest:
             _check_plan_change(plan, current_plan, approval, exact=exact)

@@ -18,10 +18,10 @@ _EVENT: EventName = "cluster.unhealthy"
 _LOST_MEMBER, _MEMBERS = "lost member", "members"
 #: With these diagnoses, the members are not expected to serve.
 _EXPECTED_DIAGNOSES = ("locked", "hosts-new")
-#: The flows whose plans stop all members, or have yet to start them.
-_FLOWS_WITH_OUTAGE = ("disaster-restore", "bootstrap-cluster", "destroy-cluster", "adopt-cluster")
-#: For how long a run explains that there is no quorum: if its plan stops a majority, and if it only causes elections.
-PLANNED_OUTAGE, ELECTION_OUTAGE = timedelta(minutes=10), timedelta(seconds=50)
+#: For how long any run explains that there is no quorum, since it may cause elections.
+_ELECTION_SECONDS = 50
+#: A host reports the seconds of the run that has locked it, so they have a limit.
+_MAX_OUTAGE_SECONDS = 8 * 3600
 #: The checks that find later what a flow has reported already, each with the events of those flows.
 _REPORTED_BY: dict[str, tuple[EventName, ...]] = {
     "backups/age": ("snapshot.failed",),
@@ -99,7 +99,6 @@ def _list_outage_under_lock(verdict: Verdict) -> Iterator[Fault]:
     evidence, cluster = verdict.observation.evidence, verdict.observation.cluster
     if verdict.advice.diagnosis != "locked" or not _is_down(verdict):
         return
-    is_planned = evidence.lock_flow in _FLOWS_WITH_OUTAGE or len(cluster.members) < 3  # then any restart is an outage
     next_step = Message(
         "if that run hangs, cancel it or stop its process; then run: ", Command("check-cluster", cluster=cluster)
     )
@@ -112,7 +111,8 @@ def _list_outage_under_lock(verdict: Verdict) -> Iterator[Fault]:
         state=verdict.advice.summary,
         severity="critical",
     )
-    yield replace(fault, explained_for=PLANNED_OUTAGE if is_planned else ELECTION_OUTAGE)
+    seconds = min(max(evidence.planned_outage_seconds, _ELECTION_SECONDS), _MAX_OUTAGE_SECONDS)
+    yield replace(fault, explained_for=timedelta(seconds=seconds))
 
 
 def _list_member_faults(verdict: Verdict, repair_step: Wording) -> Iterator[Fault]:

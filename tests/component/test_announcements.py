@@ -1,5 +1,6 @@
 """Without any server, a restore is announced with what it has lost, and checks call the heartbeat."""
 
+import json
 from pathlib import Path
 
 import pytest
@@ -25,8 +26,13 @@ def test_a_rollback_is_announced_and_the_heartbeat_waits_until_that_has_arrived(
         for number in range(3):
             members.etcdctl(NAMES[0], f"put key-{number} value")
         oncall.is_down = lambda: True
+        lock_copy = members.file.with_name("lock.json")
+        lock = members.file.with_name("etcd-01") / "var/lib/etcd-flows/lock"
+        hook = {"name": "lock", "command": f"head -n 1 {lock} >{lock_copy}"}
+        members.file.write_text(f"restore: {{before_stop: [{json.dumps(hook)}]}}\n{members.file.read_text()}")
         requester = ("--requested-by", "alice", "--reason", "bad migration")
         members.run("disaster-restore", "--snapshot", "latest", "--confirm", "demo", *requester)
+        assert json.loads(lock_copy.read_text())["outage_seconds"] > 0, "checks can see that the plan stops all members"
         members.check_members()
         assert not heartbeat.bodies
         oncall.is_down = lambda: False

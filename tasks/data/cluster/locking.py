@@ -29,6 +29,14 @@ class Locked[Facts]:
 
 
 _held: ContextVar[ClusterLock | None] = ContextVar("held_lock", default=None)
+_outage_seconds = ContextVar("outage_seconds", default=0)
+
+
+@contextmanager
+def declare_outage(seconds: int) -> Iterator[None]:
+    """Have the locks of this block say for how long the cluster may lack a quorum; checks read that."""
+    with _outage_seconds.set(seconds):
+        yield
 
 
 @contextmanager
@@ -81,7 +89,7 @@ def host_lock(
         LockHeld: Another run holds it; nothing was changed.
         EtcdFlowsError: It could not be acquired on enough hosts; nothing was changed.
     """
-    owner = new_lock_owner(current_run().id, flow, cluster_name, current_run().url)
+    owner = new_lock_owner(current_run().id, flow, cluster_name, current_run().url, _outage_seconds.get())
     while True:
         try:
             with report_if_slow("locking the hosts"):

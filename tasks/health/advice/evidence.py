@@ -146,7 +146,7 @@ class Evidence:
     Args:
         state: Has no hosts if only the members' client ports were asked.
         lock_owner: The other run that is changing the hosts, in words.
-        lock_flow: The name of its flow.
+        planned_outage_seconds: For how long its plan explains that there is no quorum.
         probes: The probes of the members that do not serve, by name.
         closed_members: The members whose host refuses our login, and whose client port refuses connections.
         blocked_connections: One finding for each host and member that it does not reach.
@@ -169,7 +169,7 @@ class Evidence:
 
     state: ClusterState
     lock_owner: str = ""
-    lock_flow: str = ""
+    planned_outage_seconds: int = 0
     probes: Mapping[str, MemberProbe] = field(default_factory=dict)
     closed_members: tuple[str, ...] = ()
     blocked_connections: tuple[Finding, ...] = ()

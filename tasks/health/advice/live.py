@@ -158,7 +158,9 @@ def add_lock_owner(evidence: Evidence) -> Evidence:
     if evidence.lock_owner or diagnose(evidence).is_healthy:
         return evidence
     owner = _read_other_owner(evidence.state)
-    return replace(evidence, lock_owner=owner.description, lock_flow=owner.flow) if owner else evidence
+    if owner is None:
+        return evidence
+    return replace(evidence, lock_owner=owner.description, planned_outage_seconds=owner.outage_seconds)
 
 
 def find_lock_owner(state: ClusterState) -> str:

@@ -86,6 +86,7 @@ class LockOwner:
     pid: UInt64
     since: PrintableText  # when the lock was taken, ISO 8601, by that machine's clock
     url: PrintableText = ""  # URL of the flow run in Prefect's UI; empty if there is none
+    outage_seconds: UInt64 = 0  # for how long its plan explains that there is no quorum
 
     @property
     def description(self) -> str:
@@ -97,11 +98,11 @@ class LockOwner:
 UNKNOWN_LOCK_OWNER = LockOwner("unknown", "unknown", "unknown", "unknown", "unknown", 0, "unknown")
 
 
-def new_lock_owner(run: str, flow: str, cluster_name: str, url: str = "") -> LockOwner:
+def new_lock_owner(run: str, flow: str, cluster_name: str, url: str = "", outage_seconds: int = 0) -> LockOwner:
     """The current process as the owner of a lock."""
     since = datetime.now(UTC).isoformat(timespec="seconds")
     user, machine, url = map(to_printable_text, (find_local_user(), platform.node(), url))
-    return LockOwner(run, flow, cluster_name, user, machine, os.getpid(), since, url)
+    return LockOwner(run, flow, cluster_name, user, machine, os.getpid(), since, url, outage_seconds)
 
 
 def _parse_lock_owner(text: str) -> LockOwner:

@@ -13,8 +13,11 @@ from tasks.base.output.incidents import CheckResults, Fault, IncidentKey, OpenIn
 from tasks.errors import SnapshotError, StoreError
 from tasks.health.advice.evidence import Evidence, NewestBackup
 from tasks.health.incidents import build_check_results, describe_heartbeat_obstacle
+from tasks.machines.plans.outage import compute_outage_seconds
 from tests.support.members.member_facts import Condition, make_cluster_state
 from tests.support.members.verdicts import make_result, make_verdict
+from tests.support.plans.examples import EXAMPLE_PLANS, plan_example_restore
+from tests.support.restore.restores import make_cluster
 
 START = datetime(2027, 1, 5, tzinfo=UTC)
 
@@ -48,10 +51,12 @@ FULL, DENIED = backup(store_fault("a")), backup(store_fault("a", "denied"))
 NO_MEMBER = CheckResults("prod-a", [make_fault("snapshot.failed", "", "", check="run", symptom_of=[QUORUM_INCIDENT])])
 
 
-def check(conditions: str, *findings: Finding, lock_owner: str = "", is_first: bool = False) -> CheckResults:
+def check(
+    conditions: str, *findings: Finding, lock_owner: str = "", outage: int = 0, is_first: bool = False
+) -> CheckResults:
     state = make_cluster_state(*cast(list[Condition], conditions.split(", ")))
     backup = NewestBackup(stores_empty=True) if is_first else None
-    verdict = make_verdict(Evidence(state, lock_owner=lock_owner, lock_flow=lock_owner, backup=backup))
+    verdict = make_verdict(Evidence(state, lock_owner=lock_owner, planned_outage_seconds=outage, backup=backup))
     results = {result.check.id: result for result in verdict.results}
     results |= {finding.check: make_result(finding.check, finding) for finding in findings}
     return build_check_results(replace(verdict, results=[*results.values()]), START, awaits_first_backup=is_first)
@@ -97,9 +102,7 @@ def test_each_fault_and_its_end_are_reported_once(history: list[tuple[CheckResul
     assert play([results for results, _ in history]) == [messages for _, messages in history]
 
 
-UPGRADE, RESTORE = (
-    check("runs, stopped, stopped", lock_owner=flow) for flow in ("upgrade-cluster", "disaster-restore")
-)
+UPGRADE, RESTORE = (check("runs, stopped, stopped", lock_owner="a run", outage=seconds) for seconds in (0, 600))
 OUTAGES_UNDER_LOCK = {
     "no plan of an upgrade stops a majority": ([UPGRADE] * 3 + [check(ALL)], ["", "+ quorum", "", "- quorum"]),
     "a restore in time": ([RESTORE, RESTORE, check(ALL), RESTORE], ["", "", "", ""]),
@@ -114,6 +117,19 @@ def test_an_outage_is_reported_when_the_run_with_the_lock_no_longer_explains_it(
     steps: list[CheckResults], messages: list[str]
 ) -> None:
     assert play(steps, hours=4 / 60) == messages
+
+
+@pytest.mark.parametrize("flow", EXAMPLE_PLANS)
+def test_only_a_plan_that_stops_or_starts_a_majority_explains_an_outage(flow: str) -> None:
+    plan, cluster = EXAMPLE_PLANS[flow][0](), make_cluster()
+    has_outage = flow in ("disaster-restore", "bootstrap-cluster", "destroy-cluster")
+    assert bool(compute_outage_seconds(plan, cluster)) == has_outage
+
+
+def test_the_outage_of_a_restore_grows_with_the_time_that_members_may_need() -> None:
+    plan, cluster = plan_example_restore(), make_cluster()
+    assert compute_outage_seconds(plan, cluster) == 4 * cluster.etcd.start_timeout
+    assert compute_outage_seconds(plan, replace(cluster, etcd=cluster.etcd.replace(start_timeout=600))) == 2400
 
 
 def test_a_fault_lasts_from_when_it_was_first_seen() -> None:
