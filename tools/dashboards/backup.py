@@ -29,7 +29,13 @@ _NEVER = "never run"
 
 def sections() -> Sequence[tuple[str, Sequence[Panel]]]:
     """Return the headings and panels."""
-    return (("Backups", _backups()), ("In the stores", _stores()), ("Drills", _drills()), ("Restores", _restores()))
+    return (
+        ("Backups", _backups()),
+        ("In the stores", _stores()),
+        ("Drills", _drills()),
+        ("Restores", _restores()),
+        ("Heartbeat", _heartbeat()),
+    )
 
 
 def _seconds_since(name: str) -> str:
@@ -61,6 +67,14 @@ def _age_panel(title: str, description: str, name: str, empty: str = NOT_REPORTE
 
 
 _reported_lines = partial(time_series_panel, empty=NOT_REPORTED)
+
+
+def _heartbeat() -> Sequence[Panel]:
+    allowed, withheld = map(_seconds_since, ("heartbeat_timestamp_seconds", "heartbeat_withheld_timestamp_seconds"))
+    return (
+        _seconds("Last confirmed", "When a check found working backups and receivers.", allowed, "ago", width=12),
+        _seconds("Last withheld", "When a check found that one of them fails.", withheld, "ago", "never", width=12),
+    )
 
 
 def _backups() -> Sequence[Panel]:

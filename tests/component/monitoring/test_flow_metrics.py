@@ -77,6 +77,8 @@ def test_a_backup_a_check_and_a_drill_publish_metrics(scraped: ScrapedCluster) -
 RESTORE_PANELS = "etcd_flows_restore_"
 #: Panels that may be empty in a healthy cluster; the restore panels are also empty until there is a restore.
 EMPTY_BY_DESIGN = {
+    "etcd-backup: Last confirmed",  # only with a heartbeat
+    "etcd-backup: Last withheld",
     "etcd-cluster: Alerts",
     "etcd-cluster: Alerts that fire",
     "etcd-cluster: Certificates of applications",
