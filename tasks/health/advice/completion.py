@@ -61,6 +61,7 @@ def _add_prerequisites(evidence: Evidence, advice: Advice) -> Advice:
 def _remove_blockers(evidence: Evidence, advice: Advice) -> Advice:
     """Name each error of a check that blocks an advised flow; add its remedy, unless a step may deal with it."""
     manual_steps = [step for step in advice.steps if step.kind not in ("run", "choose")]
+    given_remedies = advice.remedies.union(str(step.text) for step in manual_steps)
     for flow in sorted(advice.flows):
         hosts_by_remedy = dict[Wording, dict[str, Wording]]()
         for error in evidence.blockers.get(flow, ()):
@@ -69,7 +70,7 @@ def _remove_blockers(evidence: Evidence, advice: Advice) -> Advice:
             reasons = (line.lstrip(": ") for line in describe_reasons(problems))
             advice = advice.with_details(*(Message(f"{flow} would be refused: ", reason) for reason in reasons))
             names = [name for name in problems if not any(name in step.members for step in manual_steps)]
-            if names and not any(str(remedy) in step.text for step in manual_steps):
+            if names and str(remedy) not in given_remedies:
                 advice = advice.with_steps(*remedy_steps(Message(f"For {flow}: ", remedy), filter(None, names)))
     return advice
 
@@ -96,7 +97,9 @@ def _require_ca_key(evidence: Evidence, advice: Advice) -> Advice:
         return advice
     if not creates_cluster:
         remedy = missing_ca_key_remedy(reachable, facts)
-        return advice.with_steps(NextStep("fix", Message("A host needs certificates, so ", remedy)))
+        return advice.with_steps(NextStep("fix", Message("A host needs certificates, so ", remedy))).with_remedies(
+            remedy
+        )
     directory = shlex.quote(str(cluster.pki.state_dir))
     copy = f"install -d -m 700 {directory} && install -m 600 ca.crt ca.key {directory}"
     text = f"In the directory with your copy of the CA, run `{copy}`; without it, all clients need new certificates"

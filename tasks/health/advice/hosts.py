@@ -95,7 +95,7 @@ def _advise_on_errors(state: ClusterState, errors: Mapping[str, EtcdFlowsError])
     steps = list[NextStep]()
     for remedy, names in names_by_remedy.items():
         steps += remedy_steps(Message(f"for {join_names(names)}: ", remedy) if len(problems) > 1 else remedy, names)
-    advice = advice.with_steps(*steps)
+    advice = advice.with_steps(*steps).with_remedies(*names_by_remedy)
     if state.quorum:  # a remedy may restart a member, which the others have to make up for
         advice = advice.with_steps(*bring_back_steps(state), *_list_steps_before_manifest_change(state, errors))
     if error_with_steps := _select_error_with_steps(state, errors):

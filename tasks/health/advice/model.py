@@ -22,6 +22,7 @@ class Advice:
         alternatives: What a person may do instead; the text of each says when.
         details: What logs, hosts and stores show, one line each. They are shown before the steps.
         stake: What the state means for clients and their data; empty if the headline says all that is known.
+        remedies: The remedies of errors that its steps quote among other words, so that no further step repeats one.
         diagnosis: Name of the row of :data:`tasks.health.advice.diagnoses.DIAGNOSES` that it comes from.
     """
 
@@ -32,6 +33,7 @@ class Advice:
     details: tuple[Wording, ...] = ()
     stake: str = ""
     diagnosis: str = ""
+    remedies: frozenset[str] = frozenset()
 
     @property
     def is_healthy(self) -> bool:
@@ -85,6 +87,10 @@ class Advice:
         commands = {step.command for step in (*self.steps, *self.alternatives) if step.command}
         added = [alternative for alternative in alternatives if alternative.command not in commands]
         return replace(self, alternatives=(*self.alternatives, *added))
+
+    def with_remedies(self, *remedies: Wording | None) -> Advice:
+        """Return the advice with the note that its steps quote these remedies."""
+        return replace(self, remedies=self.remedies.union(map(str, filter(None, remedies))))
 
     def with_details(self, *lines: Wording) -> Advice:
         """Return the advice with further lines of details."""

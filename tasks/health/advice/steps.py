@@ -129,6 +129,8 @@ def require_store(advice: Advice, errors: Sequence[EtcdFlowsError], purpose: str
     if all(isinstance(error, UnusableNewerData) for error in errors):
         task = "Make the newer data in the store usable, if you can"
     # A store that can be reached from here is the better chance, and the next check leads to it.
-    remedies = join_remedies([error for error in errors if not isinstance(error, StoreElsewhere)] or errors)
+    quoted_errors = [error for error in errors if not isinstance(error, StoreElsewhere)] or errors
+    remedies = join_remedies(quoted_errors)
     step = NextStep("store", Message(f"{task}: ", remedies) if remedies else task)
+    advice = advice.with_remedies(remedies, *(error.remedy for error in quoted_errors))
     return advice.with_details(*(error.message for error in errors)).with_steps(step)

@@ -14,7 +14,7 @@ from tasks.base.findings import Finding
 from tasks.base.messages import Command
 from tasks.base.run import Run
 from tasks.data.cluster.state import ClusterState, build_cluster_state
-from tasks.errors import EtcdFlowsError, HealthCheckFailed, InputError, LockHeld, Refused
+from tasks.errors import EtcdFlowsError, HealthCheckFailed, InputError, LockHeld, Refused, StoreError
 from tasks.health.advice.diagnoses import diagnose
 from tasks.health.advice.evidence import Evidence, NewestBackup
 from tasks.health.advice.failed_runs import read_failed_runs, record_failure
@@ -53,6 +53,15 @@ def test_a_step_on_the_same_host_does_not_hide_another_refusal() -> None:
     advice = diagnose(Evidence(state, backup=replace(BACKUP, db_bytes=1 << 50), blockers=blockers))
     assert "space" in advice.step_kinds
     assert "disaster-restore would be refused: etcd-03: it has a wal-dir" in advice.summary
+
+
+@pytest.mark.parametrize(("remedy", "steps"), [("mount /backups", 1), ("mount", 2)], ids=["the same", "a part of it"])
+def test_a_refusal_gets_a_step_unless_one_has_exactly_its_remedy(remedy: str, steps: int) -> None:
+    backup = NewestBackup(problems=(StoreError("it is gone", remedy="mount /backups"),), stores_missing=True)
+    blockers = {"disaster-restore": [Finding.error("no store accepts the previous data", remedy)]}
+    advice = diagnose(Evidence(make_cluster_state("emptied", "runs", "emptied"), backup=backup, blockers=blockers))
+    assert "disaster-restore" in advice.flows
+    assert sum("mount" in step.text for step in advice.steps) == steps, advice.text
 
 
 @pytest.fixture
