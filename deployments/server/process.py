@@ -109,11 +109,10 @@ def use_immediate_transactions() -> None:
 def close_failed_cursors() -> None:
     """Close a cursor as soon as its statement fails or is cancelled, in the thread of its connection.
 
-    Otherwise the server sometimes hangs for a minute (seen with Python 3.11.7, aiosqlite 0.22.1 and Prefect 3.8.8): the
-    failed cursor stays in its traceback until Python's garbage collector resets it, in the thread of the event loop.
+    Otherwise the server may hang until a statement times out (seen with Python 3.15.1 and aiosqlite 0.22.1): a
+    cancelled cursor stays in a traceback until Python's garbage collector resets it, in the thread of the event loop.
     The event loop then waits for the connection. Another request may be using that connection while it waits for its
-    turn to write, and the current writer waits for the event loop. Eight writers in one process did 6 transactions in
-    75 s; with cursors closed like this, 826 in 12 s.
+    turn to write, and the current writer waits for the event loop.
     """
     execute: Callable[..., Any] | None = getattr(Cursor, "_execute", None)
     if execute is None:
