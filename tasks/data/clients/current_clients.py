@@ -29,7 +29,8 @@ def select_current_clients(
 
     Args:
         stored: The clients among the newest known users.
-        is_history_complete: Whether a host has its history, in which each change of the users is recorded first.
+        is_history_complete: Whether a host has its history, in which each change of the users is recorded first, and
+            no later users than those of ``stored`` are known to exist.
     """
     status, declared = cluster.file_status, cluster.clients or {}
     is_dropped = cluster.clients is not None and "clients" in status.outdated

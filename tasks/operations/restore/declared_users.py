@@ -60,7 +60,7 @@ def plan_restored_users(
     clients, kept_names, notes = cluster.clients, set[str](), list[Wording]()
     if is_outdated:
         known_clients = list_stored_clients((read_previous() or stored).setup)
-        is_complete = bool(list_host_histories(cluster, state.facts))
+        is_complete = bool(read_previous() and list_host_histories(cluster, state.facts))
         clients, kept_names = select_current_clients(cluster, known_clients, is_history_complete=is_complete)
         if clients is None:
             return RestoredUsers(None, {}, ())
@@ -136,7 +136,7 @@ def _find_replaced_passwords(
 def _describe_omitted_clients(cluster: Cluster, names: Iterable[str]) -> Iterator[str]:
     for name in sorted(names):
         if cluster.file_status.history.get_current(name_entry("clients", name)) != {UNSET}:
-            yield f"{name} LOSES ACCESS: no host is left to show whether it was added after this file, or removed by it"
+            yield f"{name} LOSES ACCESS: it is unknown whether it was added after this cluster file, or removed by it"
 
 
 def _list_changes(cluster: Cluster, changes: UserChanges) -> Iterator[str]:

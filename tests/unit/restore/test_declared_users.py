@@ -124,8 +124,11 @@ def test_the_hosts_show_which_access_only_the_current_file_has_and_it_stays(tmp_
     assert users.setup == diff_users(current, {}, AuthSetup(), lambda *_: "none").target
     assert users.hashes == {"app": b"hash"}
 
-    users, _ = restore_users(earlier, outdated, None, tmp_path, has_hosts=True)  # the history supplies nothing
+    users, _ = restore_users(earlier, outdated, NEWEST, tmp_path, has_hosts=True)  # the history supplies nothing
     assert {name: client.prefixes for name, client in list_stored_clients(users.setup).items()} == {"web": ("/a",)}
+
+    users, notes = restore_users(current, outdated, None, tmp_path, has_hosts=True)  # app may have been removed since
+    assert (list(list_stored_clients(users.setup)), "app LOSES ACCESS" in notes) == (["web"], True)
 
 
 @pytest.mark.parametrize(("secret", "result"), [("first", "second"), ("second", "second"), ("third", "third")])
@@ -156,7 +159,7 @@ def test_only_hosts_can_show_that_clients_were_dropped_and_authentication_may_st
     _, outdated = use_files(text, "", text)
     without_guest = load_cluster_text(MINIMAL + "clients: {app: {admin: true}}")
     setup = replace(diff_users(without_guest, {}, AuthSetup(), lambda *_: "none").target, is_enabled=False)
-    users, _ = restore_data(StoredUsers(REVISION, setup, {}), outdated, None, tmp_path, has_hosts=has_hosts)
+    users, _ = restore_data(StoredUsers(REVISION, setup, {}), outdated, NEWEST, tmp_path, has_hosts=has_hosts)
     assert (users.setup.is_enabled, list(list_stored_clients(users.setup))) == (not has_hosts, ["app"])
 
 

@@ -1,5 +1,7 @@
 """What backups record about their cluster files, and what the next file counts as."""
 
+import socket
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -13,7 +15,7 @@ from tasks.data.snapshots.capture.history_writer import HistoryWriter
 from tasks.data.snapshots.format.manifest import Manifest
 from tasks.data.snapshots.format.signing import format_public_key
 from tasks.data.snapshots.stores.directory import DirectoryStore
-from tests.support.config.cluster_files import MINIMAL, load_cluster_text
+from tests.support.config.cluster_files import FILE, MINIMAL, load_cluster_text
 from tests.support.snapshots.store_builder import KEY, TRUSTED, UNTRUSTED_KEY, add_stored_snapshot
 
 KEYS = {letter: str(pyrage.x25519.Identity.generate().to_public()) for letter in "ABC"}
@@ -94,3 +96,19 @@ def test_a_key_is_retired_that_only_an_otherwise_outdated_file_has_had(tmp_path:
     cluster = load_file(letters="AB")
     status = judge_cluster_file(cluster, read_store_history(cluster, DirectoryStore("local", tmp_path, "prod-a")))
     assert list_retired_keys(status, [KEYS["B"]]) == [KEYS["B"]]
+
+
+@pytest.mark.parametrize(
+    ("location", "advice"),
+    [
+        ("laptop:/home/ops/my clusters/a.yaml", "`scp 'laptop:/home/ops/my clusters/a.yaml' current.yaml`"),
+        (f"{socket.gethostname()}:/etc/a.yaml", "`cp /etc/a.yaml current.yaml`"),
+        (f"{socket.gethostname()}:{FILE}", "undo that change"),
+        ("-oProxyCommand=x:/a.yaml", "from Git"),
+        ("laptop:/$(x)", "from Git"),
+    ],
+)
+def test_without_a_bundle_the_current_file_is_fetched_from_where_it_was_used(location: str, advice: str) -> None:
+    earlier, current = load_file(), judge_cluster_file(load_file("etcd: {quota: 4GiB}"))
+    history = replace(current, file=replace(current.file, location=location)).record()
+    assert advice in str(current_file.advise_on_outdated_file(earlier, judge_cluster_file(earlier, history), []))
