@@ -15,7 +15,7 @@ from flows.runtime.cluster_flow import cluster_flow
 from tasks.base.config.cluster import Cluster
 from tasks.base.overrides import Override
 from tasks.base.run import task
-from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores, select_stores
+from tasks.data.snapshots.repository import Repository
 from tasks.operations.backup.pruning import remove_old_snapshots, review_stores
 from tasks.operations.monitoring.publishing import publish_metrics
 
@@ -24,8 +24,8 @@ _publish_metrics = task("publish-metrics")(publish_metrics)
 
 @cluster_flow(PruneSnapshots)
 def prune_snapshots(cluster: Cluster, options: PruneSnapshots) -> PruneReport:
-    with open_cluster_stores(cluster) as all_stores:
-        stores = select_stores(all_stores, options.store)
+    with Repository.connect(cluster) as repository:
+        stores = (repository.select([options.store]) if options.store else repository).stores
         allows_mass_removal = Override.MASS_REMOVAL in options.accept
         # This also computes and publishes the plan.
         review = review_stores(cluster, stores, options.remove, allows_mass_removal=allows_mass_removal)
@@ -33,5 +33,5 @@ def prune_snapshots(cluster: Cluster, options: PruneSnapshots) -> PruneReport:
             return PruneReport.from_review(review)
 
         outcome = remove_old_snapshots(cluster, stores, review)  # one task for each store
-        _publish_metrics(cluster, stores=all_stores)
+        _publish_metrics(cluster, repository=repository)
     return PruneReport.from_review(review, outcome)

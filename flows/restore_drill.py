@@ -25,8 +25,6 @@ from tasks.data.copies import list_reported_lost_keys
 from tasks.data.kubernetes.stored_keys import expects_stored_keys, verify_stored_keys
 from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.repository import Repository
-from tasks.data.snapshots.repository.run_signers import trust_signers_for_run
-from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.data.snapshots.verify import Drill, DrillOutcome, list_recorded_drills, record_drill, record_drill_errors
 from tasks.errors import DecryptionError, SnapshotDamaged, StoreCorrupt
 from tasks.operations.backup.drill import choose_drill_state, publish_drill_errors, publish_drill_result
@@ -41,8 +39,8 @@ _verify_data = task("verify-data")(Drill.verify_data)
 @cluster_flow(RestoreDrill)
 def restore_drill(cluster: Cluster, options: RestoreDrill) -> DrillReport:
     scratch_parent = Path(options.scratch) if options.scratch else None
-    with publish_drill_errors(cluster), open_cluster_stores(cluster, options.store) as stores:
-        repository = trust_signers_for_run(read_stores(cluster, stores), options.trust_signers)
+    with publish_drill_errors(cluster), Repository.connect(cluster, options.store) as unread:
+        repository = read_stores(unread, options.trust_signers)
         entry, outcome = drill_selected_state(repository, options.snapshot, scratch_parent)
         # Records decide what retention keeps, so what is trusted only for this run must not lead to one.
         recorded = not options.trust_signers and record_drill(repository, entry, outcome)

@@ -28,8 +28,7 @@ from tasks.base.overrides import Override
 from tasks.data.cluster.authority import recover_ca_if_missing
 from tasks.data.cluster.outdated_file import read_store_histories, warn_if_outdated
 from tasks.data.snapshots.bundle.current_file import judge_cluster_file
-from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
-from tasks.data.snapshots.stores.phase import apply_store_plan
+from tasks.data.snapshots.repository import Repository
 from tasks.health.checks.next_backup import note_refused_backup
 from tasks.machines.hosts.history_file import read_host_histories
 from tasks.machines.plans.model import Plan, Stage, make_plan
@@ -49,8 +48,8 @@ from tasks.operations.backup.run import BackupPublisher, backup_lock, check_back
 
 @cluster_flow(SnapshotBackup)
 def snapshot_backup(cluster: Cluster, options: SnapshotBackup) -> PlannedBackupReport | BackupReport:
-    with BackupPublisher(cluster, plan_only=options.plan_only) as publisher, open_cluster_stores(cluster) as stores:
-        check_backup_needs(cluster, stores)  # keys, and credentials for at least one store
+    with BackupPublisher(cluster, plan_only=options.plan_only) as publisher, Repository.connect(cluster) as repository:
+        check_backup_needs(repository)  # keys, and credentials for at least one store
         sources = rank_members(cluster)  # an up-to-date follower first, then the leader
         is_confirmed = Override.CURRENT_DATA in options.accept
         requester = name_requester(options.requested_by)
@@ -61,7 +60,9 @@ def snapshot_backup(cluster: Cluster, options: SnapshotBackup) -> PlannedBackupR
             histories = (*read_store_histories(cluster), *read_host_histories(cluster, responding.hosts))
             cluster = replace(cluster, file_status=judge_cluster_file(cluster, *histories))
             warn_if_outdated(cluster)
-        backup = Backup(cluster, stores, sources, options.kind, options.reason, requester, is_confirmed, options.accept)
+        backup = Backup(
+            cluster, repository, sources, options.kind, options.reason, requester, is_confirmed, options.accept
+        )
         plan = plan_backup(backup)
         publish_plan(plan, "store")
         if options.plan_only:
@@ -69,7 +70,7 @@ def snapshot_backup(cluster: Cluster, options: SnapshotBackup) -> PlannedBackupR
 
         # The hosts are unlocked as soon as one store has the snapshot.
         with backup_lock(backup), note_refused_backup(cluster):
-            backup.store_results = apply_store_plan(cluster, plan, stores)
+            backup.store_results = repository.apply(plan)
         published = publisher.publish_result(backup)
     return BackupReport.from_backup(plan, backup, published)
 

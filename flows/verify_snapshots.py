@@ -22,7 +22,7 @@ from flows.runtime.cluster_flow import cluster_flow
 from tasks.base.config.cluster import Cluster
 from tasks.base.local.state_dir import cluster_state_dir, hold_local_command_lock
 from tasks.data.copies import find_snapshot
-from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
+from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.verify import VerificationRun, verify_copies
 from tasks.operations.backup.verification import (
     add_known_damage,
@@ -38,9 +38,9 @@ def verify_snapshots(cluster: Cluster, options: VerifySnapshots) -> Verification
     with (
         publish_verification_errors(cluster, plan_only=options.plan_only),
         hold_local_command_lock(cluster_state_dir(cluster), "verify-snapshots"),
-        open_cluster_stores(cluster, options.store) as stores,
+        Repository.connect(cluster, options.store) as unread,
     ):
-        repository = read_stores(cluster, stores)
+        repository = read_stores(unread)
         snapshot_ids = {find_snapshot(repository.catalogs, name, damaged=True).id for name in options.snapshots}
         verification = VerificationRun.plan(repository, snapshot_ids)
         if options.plan_only:

@@ -9,8 +9,9 @@ from flows.renew_certificates import plan_renewal
 from tasks.base.config.cluster import Host
 from tasks.base.findings import Finding
 from tasks.data.cluster.authority import find_ca_fingerprints, list_snapshots_with_ca
-from tasks.data.cluster.needs import check_needs, check_snapshot_keys, collect_error
+from tasks.data.cluster.needs import check_needs, collect_error
 from tasks.data.cluster.state import ClusterState, build_cluster_state
+from tasks.data.snapshots.keyring import Keyring
 from tasks.errors import EtcdFlowsError, MultipleErrors
 from tasks.health.advice.steps import JOIN_FLOWS
 from tasks.health.model import Check
@@ -90,7 +91,7 @@ def _restore_findings(observation: Observation, state: ClusterState) -> list[Fin
     errors = predict_restore_errors(state, "the data", "", 0)
     for check in (
         lambda: plan_certificates(cluster, state.facts, load_ca_without_key(cluster), now=datetime.now(UTC)),
-        lambda: check_snapshot_keys(cluster) if cluster.snapshots.stores else None,
+        lambda: Keyring(cluster).check_can_store() if cluster.snapshots.stores else None,
         lambda: check_hook_secrets(cluster),
         lambda: locate_etcd_release(cluster.release),
     ):

@@ -7,10 +7,11 @@ from tasks.base.findings import Finding
 from tasks.base.messages import Command, Message, Options
 from tasks.base.output.promises import CAN_BE_RESTORED
 from tasks.base.overrides import Override
-from tasks.data.cluster.needs import check_any_store_writable, check_snapshot_keys, collect_error
+from tasks.data.cluster.needs import check_any_store_writable, collect_error
 from tasks.data.cluster.quorum import Quorum
 from tasks.data.cluster.state import ClusterState
 from tasks.data.snapshots.catalog import Catalog
+from tasks.data.snapshots.keyring import Keyring
 from tasks.health.model import Check
 from tasks.health.observe import Observation, cluster_with_stores, healthy_state
 from tasks.machines.releases.etcd_tools import locate_etcd_release
@@ -22,7 +23,7 @@ _CANNOT_START = "a restore could not start: "
 
 
 def _missing_need_findings(cluster: Cluster) -> list[Finding]:
-    errors = collect_error(lambda: check_snapshot_keys(cluster))
+    errors = collect_error(lambda: Keyring(cluster).check_can_store())
     errors += collect_error(lambda: check_any_store_writable(cluster))
     if cluster.hosts:
         errors += collect_error(lambda: check_hook_secrets(cluster))

@@ -6,16 +6,17 @@ from typing import Literal
 from pydantic import SkipValidation
 
 from flows.reports.common import PlanModel
+from tasks.base.copy_id import shorten_snapshot_id
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.blocks import Block, Headline, Notes, Table, Text, Tone
 from tasks.base.output.report import RenderOnly, Report, ReportPart, Seconds
 from tasks.base.output.units import format_duration, format_size
 from tasks.data.copies.retention_rules import KEPT_FOR_ITS_REASON
-from tasks.data.snapshots.capture.member import CaptureMethod, get_capture_method
 from tasks.data.snapshots.capture.upload import CompletedBackup
-from tasks.data.snapshots.format.manifest import Manifest, shorten_snapshot_id
+from tasks.data.snapshots.format.manifest import Manifest
 from tasks.data.snapshots.format.marks import VerificationLevel
 from tasks.health.checks.keys import decryption_findings
+from tasks.machines.etcd.connect import CaptureMethod, get_capture_method
 from tasks.machines.plans.model import Plan
 from tasks.operations.backup.phases import Backup
 from tasks.operations.backup.run import PublishedBackup
@@ -49,7 +50,7 @@ def _describe_plan(plan: Plan, backup: Backup) -> BackupPlanModel:
         method=get_capture_method(backup.sources.best_address),
         why=backup.sources.why,
         sources=[SourceMemberModel(member=member.name, why=member.why) for member in backup.sources.choices],
-        stores={name: store.where for name, store in backup.stores.items()},
+        stores=backup.locations,
     )
 
 

@@ -4,12 +4,12 @@ from collections.abc import Iterator, Sequence
 
 from flows.reports.common import PhaseTiming, render_timings
 from tasks.base.config.cluster import Cluster
+from tasks.base.copy_id import shorten_snapshot_id
 from tasks.base.messages import Message, Wording
 from tasks.base.output.blocks import Block, Headline, Notes, Text
 from tasks.base.output.report import NamedKeys, RenderOnly, Report, Seconds
 from tasks.base.output.units import format_duration, plural
 from tasks.data.copies import LostKeys
-from tasks.data.snapshots.format.manifest import shorten_snapshot_id
 from tasks.data.snapshots.verify import DrillOutcome, DrillRecord
 from tasks.operations.backup.drill import build_drills_table
 

@@ -7,7 +7,6 @@ from tasks.base.messages import Message, Wording
 from tasks.base.output.blocks import Block, Headline, Notes, Table, Text
 from tasks.base.output.report import RenderOnly, Report, ReportPart, Seconds
 from tasks.base.output.units import format_duration, format_size
-from tasks.data.snapshots.format.age_keys import missing_age_key_remedy
 from tasks.data.snapshots.format.marks import VerifiedContents
 from tasks.data.snapshots.verify import CopyVerification, VerificationRun
 
@@ -110,7 +109,7 @@ class VerificationReport(Report):
         if self.verification.queue.lacks_newest_key:
             newest = self.verification.queue.undecryptable[0].manifest
             problem = f"no available key decrypts snapshot {newest.id}"
-            yield Notes([f"{problem}: {missing_age_key_remedy(newest.recipients)}"], label="FAILED", tone="error")
+            yield Notes([f"{problem}: {newest.missing_key_remedy}"], label="FAILED", tone="error")
         elif self.locked:
             note = f"no available key decrypts {_count_copies(self.locked)}, so only their checksums are compared"
             yield Notes([note], label="note")

@@ -1,6 +1,15 @@
 """The names of copies of a cluster's data. No other module builds one, or takes one apart."""
 
+import re
+import secrets
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
 from typing import Literal, Self
+
+from tasks.errors import InputError
+
+_SNAPSHOT_ID_PATTERN = re.compile(r"\d{8}T\d{6}Z-[0-9a-f]{8}")
 
 
 class CopyId(str):
@@ -60,3 +69,48 @@ class CopyId(str):
     def in_timeline(self) -> str:
         """The name as a timeline records it, next to the kind."""
         return self.path if self.kind == "file" else self
+
+
+def new_snapshot_id(now: datetime) -> str:
+    """Create a snapshot id from the time and a random part: ``20261124T143000Z-6f3a9c1e``."""
+    return f"{now.astimezone(UTC):%Y%m%dT%H%M%SZ}-{secrets.token_hex(4)}"
+
+
+def parse_snapshot_id_time(snapshot_id: str) -> datetime:
+    """Return the UTC time in a snapshot id, which is when the capture started."""
+    return datetime.strptime(snapshot_id[:16], "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC)
+
+
+def is_snapshot_id(text: str) -> bool:
+    """Whether the text is a snapshot's id."""
+    with suppress(ValueError):  # not a date, such as the 30th of February
+        return _SNAPSHOT_ID_PATTERN.fullmatch(text) is not None and bool(datetime.fromisoformat(text[:16]))
+    return False
+
+
+def shorten_snapshot_id(snapshot_id: str) -> str:
+    """Return the random end of an id, ``4f2a9c1e``, by which people name a snapshot; ``@REVISION`` stays after it.
+
+    Any other name, such as that of a file, is returned as it is.
+    """
+    if not is_snapshot_id(CopyId(snapshot_id).snapshot_id):
+        return snapshot_id
+    return snapshot_id.partition("-")[2]
+
+
+def is_name_of_snapshot(name: str, snapshot_id: str) -> bool:
+    """Whether a name is this id, its random end, or its start. It may be the name of other snapshots, too."""
+    return bool(name) and (name == shorten_snapshot_id(snapshot_id) or snapshot_id.startswith(name))
+
+
+def check_name_unambiguous(name: str, ids: Sequence[str]) -> None:
+    """Check that at most one id has matched a name.
+
+    Raises:
+        InputError: Several have.
+    """
+    if len(ids) > 1:
+        raise InputError(
+            f"{name!r} matches {len(ids)} snapshots: {', '.join(ids[:4])}{', ...' if len(ids) > 4 else ''}",
+            remedy="give the complete id",
+        )

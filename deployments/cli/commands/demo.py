@@ -34,7 +34,7 @@ from tasks.base.output.blocks import CommandLine, Headline, Verbatim
 from tasks.base.output.errors import render_error
 from tasks.base.overrides import Override
 from tasks.base.polling import poll_for
-from tasks.data.snapshots.format.signing import format_public_key, load_or_create_signing_key
+from tasks.data.snapshots.keyring import Keyring
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.operations.undo.plan import key_plans_dir
 
@@ -349,7 +349,7 @@ snapshots:
 
 def list_signing_key(file: Path) -> None:
     """Add this machine's key to a cluster file that ends with the section ``snapshots``, as ``init`` does."""
-    public_key = format_public_key(load_or_create_signing_key(load_cluster(str(file)).cluster))
+    public_key = Keyring(load_cluster(str(file)).cluster).ensure_public_key()
     file.write_text(f"{file.read_text()}  signing: {{trusted_keys: [{public_key}]}}\n")
 
 

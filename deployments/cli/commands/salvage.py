@@ -14,6 +14,7 @@ from deployments.cli.cluster_files import load_cluster_with_secrets
 from deployments.cli.command_builder import CommandWithProgress, json_option
 from deployments.cli.output import print_report, truncate_rows
 from tasks.base.config.cluster import Cluster
+from tasks.base.config.recovery_target import FALLBACK_LEASE_TTL_SECONDS
 from tasks.base.config.release import load_default_release
 from tasks.base.copy_id import CopyId
 from tasks.base.local.output_files import check_name_unused
@@ -27,7 +28,6 @@ from tasks.data.kubernetes.keys import parse_kubernetes_key
 from tasks.data.snapshots.capture.data_dir_reader import DataDirReader
 from tasks.data.snapshots.database import Doubt, Origin, Risk, SalvageVerdict, salvage_database
 from tasks.data.snapshots.database.unpacking import is_packed_file, unpack_snapshot_file
-from tasks.data.snapshots.segments.rebuild import FALLBACK_LEASE_TTL_SECONDS
 from tasks.errors import InputError
 from tasks.machines.timelines.record import MIN_REVISION_BUMP
 

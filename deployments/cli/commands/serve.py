@@ -55,7 +55,6 @@ from tasks.base.output.blocks import CommandLine
 from tasks.base.output.units import plural
 from tasks.base.polling import poll_for
 from tasks.base.proxy import exempt_from_proxy
-from tasks.data.snapshots.capture.withheld_uploads import list_encryption_choice_errors
 from tasks.errors import EtcdFlowsError, InputError
 lazy from deployments.server.automations import build_automation_specs
 lazy from deployments.server.notifications import register_automations
@@ -254,7 +253,7 @@ def _load_clusters() -> dict[str, Cluster]:
     """Load the cluster files; report those that are invalid, and the stores that get no backups."""
     clusters = load_all_clusters(os.environ, print_warning)
     for name, cluster in clusters.items():
-        for error in list_encryption_choice_errors(cluster.snapshots).values():
+        for error in cluster.snapshots.encryption_choice_errors.values():
             print_warning(InputError(name, state="its scheduled backups fail").caused_by(error))
     return clusters
 

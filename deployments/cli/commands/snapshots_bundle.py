@@ -23,13 +23,12 @@ from tasks.base.output.report import RenderOnly, Report
 from tasks.base.overrides import Override
 from tasks.data.cluster.fencing import describe_fencing
 from tasks.data.snapshots.bundle.current_file import judge_by_catalogs
-from tasks.data.snapshots.bundle.recovery_bundle import RecoveryBundle, extract_recovery_bundle
+from tasks.data.snapshots.bundle.recovery_bundle import RecoveryBundle
 from tasks.data.snapshots.bundle.search import find_recovery_bundle
-from tasks.data.snapshots.format.signing import load_trusted_public_keys
 from tasks.data.snapshots.repository import open_repository
 from tasks.errors import InputError
 from tasks.machines.hosts.control_plane_files import ControlPlaneFiles
-from tasks.operations.backup.recovered_cluster_file import BackupLocation, recover_cluster_file
+from tasks.operations.backup.recovered_cluster_file import BackupLocation, extract_recovery_bundle, recover_cluster_file
 
 _MISSING_CA_KEY = (
     "the CA's key is NOT in the bundle: copy it next to ca.crt. If it is lost, delete ca.crt: a new CA is made, and "
@@ -162,10 +161,10 @@ def run_snapshots_bundle(
     new_hosts = [_build_host_section(text) for text in hosts]
     with open_repository(cluster) as repository:
         repository.check_any_store_readable()
-        _, bundle = find_recovery_bundle(repository, repository.decryption_keys, snapshot)
+        _, bundle = find_recovery_bundle(repository, snapshot)
         is_outdated = bool(judge_by_catalogs(cluster, repository.catalogs).outdated)
     _check_cluster_name(bundle, cluster.name)
-    trusted = load_trusted_public_keys(cluster) or ""
+    trusted = repository.catalogs[0].trusted_keys or ""
     cluster_file = recover_cluster_file(bundle, location, new_hosts, PathContext(destination.absolute()), trusted)
     content = cluster_file.render(_format_file_header(bundle, has_new_hosts=bool(new_hosts)))
     report = BundleReport(

@@ -1,6 +1,5 @@
 """``etcd-flows snapshots import``: store a database file from elsewhere as a snapshot."""
 
-import uuid
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -8,22 +7,18 @@ import click
 
 from deployments.cli.cluster_files import load_cluster_with_secrets
 from deployments.cli.command_builder import CommandWithProgress, cluster_argument, json_option
-from deployments.cli.commands.snapshots_show import format_database_contents
 from deployments.cli.options import scratch_option, store_option
 from deployments.cli.output import print_report
 from tasks.base.local.invoking_user import borrow_input_file
 from tasks.base.local.scratch import check_local_disk_space, local_scratch_directory
-from tasks.base.local.user import describe_local_user
 from tasks.base.messages import Wording
 from tasks.base.output.blocks import Block, Headline, Text
 from tasks.base.output.report import RenderOnly, Report
 from tasks.base.output.units import format_size
-from tasks.data.snapshots.capture.importing import import_database
-from tasks.data.snapshots.capture.upload import BackupRequest, UploadTarget
 from tasks.data.snapshots.database import Database
 from tasks.data.snapshots.database.unpacking import unpack_snapshot_file
 from tasks.data.snapshots.format.marks import VerifiedContents
-from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
+from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.verify.temporary_member import inspect_snapshot_file
 from tasks.machines.etcd.startup import MEMBER_DISK_OVERHEAD_BYTES
 from tasks.machines.releases.etcd_tools import ensure_local_etcd_binaries, release_for_snapshot
@@ -54,7 +49,7 @@ class ImportReport(Report):
         yield Headline(
             f"{self.cluster_name}: {self.file_name} was imported as snapshot {self.snapshot} into "
             f"{', '.join(self.stores)} ({format_size(self.db_bytes)}; opened, "
-            f"{format_database_contents(self.contents)})"
+            f"{self.contents})"
         )
         for note in self.notes:
             yield Text(note, indent=2)
@@ -89,7 +84,7 @@ def run_snapshots_import(
     """
     cluster = load_cluster_with_secrets(cluster_name)
     with (
-        open_cluster_stores(cluster, store) as stores,
+        Repository.connect(cluster, store) as repository,
         local_scratch_directory(scratch) as scratch_dir,
     ):
         plain_file = unpack_snapshot_file(borrow_input_file(file, scratch_dir), scratch_dir, cluster)
@@ -98,9 +93,7 @@ def run_snapshots_import(
         is_raw = not database.digest.has_trailer
         tools = ensure_local_etcd_binaries(release_for_snapshot(cluster.release, etcd_version))
         inspection = inspect_snapshot_file(database.path, tools, scratch_dir, skip_hash_check=is_raw)
-        request = BackupRequest(cluster, None, "imported", str(uuid.uuid4()), describe_local_user(), reason)
-        target = UploadTarget.from_cluster(cluster, stores, on_progress=lambda _progress: None)
-        backup = import_database(request, target, database, inspection)
+        backup = repository.import_database(database, inspection, reason)
     manifest = backup.manifest
     report = ImportReport(
         snapshot=manifest.id,

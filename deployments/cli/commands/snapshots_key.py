@@ -1,7 +1,6 @@
 """``etcd-flows snapshots key``: print this machine's public signing key, or sign the backups of another key with it."""
 
 from collections.abc import Iterator
-from functools import partial
 
 import click
 from pydantic import Field
@@ -14,18 +13,10 @@ from tasks.base.messages import Command, Wording
 from tasks.base.output.blocks import Block, CommandLine, Headline, Verbatim
 from tasks.base.output.plain import format_plain
 from tasks.base.output.report import RenderOnly, Report
-from tasks.data.snapshots.format.signing import ensure_signing_key, format_public_key, load_or_create_signing_key
-from tasks.data.snapshots.repository import open_repository
-from tasks.data.snapshots.repository.sign_again import (
-    build_unfinished_error,
-    check_can_sign_again,
-    find_incomplete_stores,
-    find_signed_objects,
-    plan_sign_again,
-)
-from tasks.data.snapshots.stores.cluster_stores import run_on_stores
-from tasks.data.snapshots.stores.phase import apply_store_plan
-from tasks.errors import EtcdFlowsError, InputError
+from tasks.data.snapshots.keyring import Keyring
+from tasks.data.snapshots.repository import Repository
+from tasks.data.snapshots.repository.sign_again import SignatureReplacement
+from tasks.errors import InputError
 from tasks.machines.plans.render import render_plan
 
 
@@ -84,39 +75,24 @@ def run_snapshots_key(cluster_name: str, *, previous_key: str | None, plan_only:
     cluster = load_cluster_with_secrets(cluster_name)
     if previous_key is not None:
         return _sign_again(cluster, previous_key, plan_only=plan_only, as_json=as_json)
-    public_key = format_public_key(ensure_signing_key(cluster))
+    public_key = Keyring(cluster).ensure_public_key(warns_if_unlisted=True)
     return print_report(SigningKeyReport(cluster=cluster.name, public_key=public_key), as_json=as_json)
 
 
 def _sign_again(cluster: Cluster, previous_key: str, *, plan_only: bool, as_json: bool) -> int:
     """Show the plan, apply it, and check that nothing is left; returns the exit code."""
-    signing_key = load_or_create_signing_key(cluster)
-    check_can_sign_again(cluster, previous_key, signing_key)
-    find_objects = partial(find_signed_objects, public_key=previous_key)
     signed: dict[str, list[str]] = {}
-    with open_repository(cluster) as repository:
-        repository.check_any_store_readable()
-        stores = {catalog.store: repository.stores[catalog.store] for catalog in repository.catalogs}
-        objects_by_store, read_errors = run_on_stores(stores, find_objects)
-        errors: dict[str, EtcdFlowsError] = {
-            **find_incomplete_stores(repository, previous_key),
-            **repository.failed,
-            **read_errors,
-        }
-        plan = plan_sign_again(cluster.name, objects_by_store, previous_key, signing_key)
+    with Repository.connect(cluster) as repository:
+        replacement = SignatureReplacement(repository, previous_key)
+        plan = replacement.plan
         if not as_json:
             print_message(format_plain(render_plan(plan, "store")))
         if not plan_only and not plan.empty:
-            results = apply_store_plan(cluster, plan, stores)
-            signed = results.changed
-            errors |= results.errors
-            finished_stores = {name: store for name, store in stores.items() if name not in errors}
-            remaining_by_store, read_errors = run_on_stores(finished_stores, find_objects)
-            errors |= read_errors
-            errors |= {name: build_unfinished_error(name, rest) for name, rest in remaining_by_store.items() if rest}
+            signed = replacement.apply()
+    errors = replacement.errors
     report = SigningKeyReport(
         cluster=cluster.name,
-        public_key=format_public_key(signing_key),
+        public_key=Keyring(cluster).public_key,
         previous_key=previous_key,
         planned={name: [*dict.fromkeys(step.name for step in plan.steps if step.host == name)] for name in plan.hosts},
         signed=signed,

@@ -13,18 +13,10 @@ from tasks.base.messages import Message, Wording
 from tasks.base.output.blocks import Block, Notes, Text
 from tasks.base.output.report import RenderOnly, Report, ReportPart
 from tasks.base.output.units import replace_unprintable
-from tasks.data.snapshots.catalog import (
-    DAMAGE_KINDS,
-    Catalog,
-    CatalogEntry,
-    CatalogState,
-    IgnoredManifest,
-    lost_snapshots_remedy,
-)
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry, CatalogState, IgnoredManifest
 from tasks.data.snapshots.format.manifest import SnapshotKind
 from tasks.data.snapshots.format.marks import VerificationLevel
 from tasks.data.snapshots.repository import Repository, open_repository
-from tasks.data.snapshots.repository.run_signers import trust_signers_for_run
 from tasks.operations.backup.snapshot_tables import (
     SnapshotCopies,
     build_snapshots_table,
@@ -76,7 +68,7 @@ class ListedCopy(ReportPart):
             pinned=entry.pinned,
             why_invalid=entry.invalid_reason,
             bundle=entry.bundle,
-            damaged_parts=[record.reason for record in entry.list_problems(*DAMAGE_KINDS)],
+            damaged_parts=[record.reason for record in entry.damaged_parts],
             key_missing=entry.is_key_missing,
         )
 
@@ -159,7 +151,7 @@ class SnapshotListReport(Report):
         for catalog in self.catalogs:
             yield Text(summarize_catalog(catalog))
             if catalog.state in ("deleted", "missing"):
-                yield Text(Message("to recover: ", lost_snapshots_remedy(catalog)), "error", indent=2)
+                yield Text(Message("to recover: ", catalog.lost_snapshots_remedy), "error", indent=2)
         remedies = dict.fromkeys(manifest.remedy for manifest in self.ignored[:MAX_IGNORED_SHOWN] if manifest.remedy)
         yield Notes(list(remedies), label="what to do", tone="warning")
 
@@ -173,9 +165,8 @@ class SnapshotListReport(Report):
 def run_snapshots_list(cluster_name: str, *, as_json: bool, store: str, pinned: bool, signers: tuple[str, ...]) -> int:
     """List all snapshots, newest first, and manifests that are ignored because they are damaged or not trusted."""
     now = datetime.now(UTC)
-    with open_repository(load_cluster_with_secrets(cluster_name), store) as trusted_snapshots:
-        trusted_snapshots.check_any_store_readable()
-        repository = trust_signers_for_run(trusted_snapshots, signers)
+    with open_repository(load_cluster_with_secrets(cluster_name), store, signers=signers) as repository:
+        repository.check_any_store_readable()
         catalogs = repository.catalogs
         snapshots = list(group_snapshot_copies(catalogs))
     if pinned:

@@ -12,14 +12,13 @@ from deployments.cli.command_builder import CommandWithProgress, cluster_argumen
 from deployments.cli.commands.snapshots_list import ListedCopy
 from deployments.cli.options import snapshot_argument, store_option
 from deployments.cli.output import print_blocks, print_report
-from tasks.base.messages import Message, Wording
+from tasks.base.messages import Wording
 from tasks.base.output.blocks import Block, Notes, Text
 from tasks.base.output.report import RenderOnly, Report, ReportPart
-from tasks.base.output.units import format_duration, format_size, plural, replace_unprintable
+from tasks.base.output.units import format_duration, format_size, replace_unprintable
 from tasks.data.copies import find_snapshot
-from tasks.data.snapshots.catalog import CatalogEntry, StoredMark
-from tasks.data.snapshots.format.manifest import IMPORTED_KINDS, Manifest, manifest_to_json
-from tasks.data.snapshots.format.marks import Verification, VerifiedContents, mark_to_json
+from tasks.data.snapshots.catalog import CatalogEntry
+from tasks.data.snapshots.format.manifest import Manifest
 from tasks.data.snapshots.repository import open_repository
 from tasks.operations.backup.snapshot_tables import (
     describe_verification,
@@ -58,7 +57,7 @@ class SnapshotDetailsReport(Report):
     """Output of ``snapshots show``."""
 
     snapshot: str
-    manifest: Annotated[Manifest, PlainSerializer(lambda manifest: manifest_to_json(manifest))]
+    manifest: Annotated[Manifest, PlainSerializer(lambda manifest: manifest.to_json())]
     """The manifest as it is stored and signed."""
     stores: list[CopyWithMarks]
     now: RenderOnly[datetime]
@@ -100,9 +99,7 @@ def run_snapshots_show(cluster_name: str, snapshot: str, *, store: str, as_json:
 
 def _list_marks(copy: CatalogEntry) -> list[ListedMark]:
     return [
-        ListedMark(
-            key=stored.key, ignored=stored.ignored, mark=mark_to_json(stored.content) if stored.content else None
-        )
+        ListedMark(key=stored.key, ignored=stored.ignored, mark=stored.content.to_json() if stored.content else None)
         for stored in copy.marks
     ]
 
@@ -115,7 +112,7 @@ def _describe_manifest(manifest: Manifest, now: datetime) -> Iterator[tuple[str,
     yield "cluster", f"{manifest.cluster}, {ids}"
     started, finished = manifest.started_at, datetime.fromtimestamp(manifest.finished, UTC)
     period = f"{started:%Y-%m-%d %H:%M:%S} to {finished:%H:%M:%S} UTC, {format_time_ago(now, started)}"
-    yield "imported" if manifest.kind in IMPORTED_KINDS else "captured", period
+    yield "imported" if manifest.is_imported else "captured", period
     source = f"{manifest.source} ({_CAPTURE_METHODS[manifest.via]}), etcd {manifest.etcd_version or unknown}"
     yield "source", f"{source}, read for {format_duration(manifest.held_seconds)}"
     if manifest.kubernetes_versions:
@@ -154,25 +151,10 @@ def _describe_copy(copy: CopyWithMarks, now: datetime) -> Iterator[tuple[str, st
     yield "verified", describe_verification(copy.entry, now)
     yield "bundle", "yes" if copy.bundle else "no"
     for stored in copy.entry.marks:
-        yield "mark", str(_describe_mark(stored))
-
-
-def _describe_mark(stored: StoredMark) -> Wording:
-    mark = stored.content
-    if mark is None:
-        return Message(f"{stored.key}: unreadable: ", stored.ignored)
-    result: str = mark.kind
-    if isinstance(mark, Verification):
-        contents = f", {format_database_contents(mark.contents)}" if mark.contents else ""
-        result = f"{mark.level}: passed{contents}" if mark.ok else f"{mark.level}: FAILED"
-    reason = f": {mark.reason}" if mark.reason else ""
-    ignored = Message(" [does not count: ", stored.ignored, "]") if stored.ignored else ""
-    return Message(
-        f"{datetime.fromtimestamp(mark.at, UTC):%Y-%m-%d %H:%M:%S} UTC by {mark.by}  {result}{reason}", ignored
-    )
-
-
-def format_database_contents(contents: VerifiedContents) -> str:
-    """Summarize what a database contains: ``revision 7, 3 keys, hash 2303943529``."""
-    keys = "keys not counted" if contents.keys is None else plural(contents.keys, "key")
-    return f"revision {contents.revision}, {keys}, hash {contents.hash}"
+        text = f"{stored.key}: unreadable: {stored.ignored!s}"
+        if mark := stored.content:
+            reason = f": {mark.reason}" if mark.reason else ""
+            ignored = f" [does not count: {stored.ignored!s}]" if stored.ignored else ""
+            text = f"{datetime.fromtimestamp(mark.at, UTC):%Y-%m-%d %H:%M:%S} UTC by {mark.by}  {mark.summary}"
+            text += reason + ignored
+        yield "mark", text

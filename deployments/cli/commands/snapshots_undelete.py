@@ -1,7 +1,6 @@
 """``etcd-flows snapshots undelete``: recover deleted snapshots from the old versions that a store keeps."""
 
 from collections.abc import Collection, Iterator
-from datetime import UTC, datetime
 
 import click
 
@@ -13,12 +12,9 @@ from tasks.base.messages import Command, Wording
 from tasks.base.output.blocks import Block, CommandLine
 from tasks.base.output.plain import format_plain
 from tasks.base.output.report import RenderOnly, Report, ReportPart
-from tasks.data.snapshots.repository import Repository, open_repository
-from tasks.data.snapshots.stores.phase import apply_store_plan
-from tasks.errors import EtcdFlowsError, StoreError
-from tasks.machines.plans.model import Plan
+from tasks.data.snapshots.repository import open_repository
 from tasks.machines.plans.render import render_plan
-from tasks.operations.backup.undelete import find_snapshots_to_undelete, plan_undelete
+from tasks.operations.backup.undelete import review_deleted_snapshots
 
 
 class PlannedRecovery(ReportPart):
@@ -68,12 +64,11 @@ def run_snapshots_undelete(
     recovered: dict[str, list[str]] = {}
     with open_repository(load_cluster_with_secrets(cluster_name), store) as repository:
         repository.check_any_store_readable()
-        errors = dict[str, EtcdFlowsError](repository.failed)
-        plan = _plan_recovery(repository, snapshots, errors)
+        plan, errors = review_deleted_snapshots(repository, snapshots)
         if not as_json:
             print_message(format_plain(render_plan(plan)))
         if not plan_only:
-            results = apply_store_plan(repository.cluster, plan, repository.stores)
+            results = repository.apply(plan)
             recovered = results.changed
             errors.update(results.errors)
     report = UndeleteReport(
@@ -84,19 +79,3 @@ def run_snapshots_undelete(
         cluster_name=plan.cluster,
     )
     return print_report(report, as_json=as_json, errors=errors.values())
-
-
-def _plan_recovery(repository: Repository, snapshots: Collection[str], errors: dict[str, EtcdFlowsError]) -> Plan:
-    """Plan for all stores that can be read, and add the errors of the others to ``errors``."""
-    cluster = repository.cluster
-    deletions = []
-    for catalog in repository.catalogs:
-        store = repository.stores[catalog.store]
-        retention = cluster.snapshots.get_store_retention(catalog.store)
-        try:
-            deletions.append(
-                find_snapshots_to_undelete(store, catalog, cluster.name, retention, datetime.now(UTC), snapshots)
-            )
-        except StoreError as error:
-            errors[catalog.store] = error
-    return plan_undelete(cluster.name, deletions, snapshots)

@@ -17,10 +17,9 @@ from tasks.base.output.blocks import Block, Headline, Text
 from tasks.base.output.errors import render_error
 from tasks.base.output.report import RenderOnly, Report
 from tasks.base.output.units import plural
-from tasks.data.snapshots.format.age_keys import load_encryption_keys
+from tasks.data.snapshots.keyring import Keyring
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.machines.install.config import check_extra_settings, render_config_files
-lazy from tasks.data.snapshots.format.signing import load_signing_key
 lazy from tasks.machines.pki.tls_files import check_tls_files
 lazy from tasks.operations.monitoring.files import read_rule_file
 
@@ -83,9 +82,9 @@ def _check_as_other_commands_do(cluster: Cluster) -> None:
         EtcdFlowsError: One of them fails.
     """
     check_cluster_file_name(Path(cluster.cli_argument))
-    load_encryption_keys(cluster.snapshots)
+    Keyring(cluster).require_recipients()
     if cluster.snapshots.signing.private_key:
-        load_signing_key(cluster)
+        _ = Keyring(cluster).public_key
     if cluster.release.version_set:
         check_extra_settings(cluster)
     if cluster.supports("setup"):

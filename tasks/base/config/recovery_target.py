@@ -10,6 +10,9 @@ from tasks.errors import InputError
 #: Prefixes of a recovery target, in options that select a snapshot: ``at 2026-12-17 14:32Z``, ``at revision 123456``.
 #: For a revision, ``at`` is optional.
 RECOVERY_TARGET_PREFIXES = ("at ", "revision ")
+#: TTL in seconds for a lease that ended after the target, so that its own TTL is unknown. Short, since its keys, such
+#: as that of a leader, were deleted later.
+FALLBACK_LEASE_TTL_SECONDS = 60
 _REVISION_PATTERN = re.compile(r"revision[ :](\d{1,18})")
 
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, get_args
 
 from pydantic import AfterValidator, BeforeValidator, ValidationError, model_validator
 
-from tasks.base.config.encryption import AGE_RECIPIENT_PLACEHOLDER, EncryptionOrNone
+from tasks.base.config.encryption import AGE_RECIPIENT_PLACEHOLDER, ENCRYPTION_CHOICE_REMEDY, EncryptionOrNone
 from tasks.base.config.paths import is_url
 from tasks.base.config.values import (
     ConfigSection,
@@ -28,7 +28,7 @@ from tasks.base.config.values import (
     validate_server_url,
 )
 from tasks.base.config.yaml_reader import format_yaml_value
-from tasks.errors import InputError
+from tasks.errors import InputError, UploadWithheld
 
 #: Changes are stored at least this often.
 MAX_SEGMENT_INTERVAL = timedelta(minutes=1)
@@ -482,6 +482,13 @@ class SnapshotSettings(ConfigSection):
         if self.encryption.enabled:
             return ()
         return tuple(store.name for store in self.stores if not self.accepts_plain_data(store.name))
+
+    @property
+    def encryption_choice_errors(self) -> dict[str, UploadWithheld]:
+        """The error of each of those stores, by name."""
+        problem = "gets no new backups, since the cluster file does not say whether to encrypt them"
+        names = self.stores_without_encryption_choice
+        return {name: UploadWithheld(f"store {name} {problem}", remedy=ENCRYPTION_CHOICE_REMEDY) for name in names}
 
     def get_store_retention(self, store_name: str) -> RetentionSettings:
         """Return the retention of a store: ``retention``, with the keys that the store sets itself."""

@@ -11,10 +11,9 @@ access.
 
 import hashlib
 import time
-from collections.abc import Collection, Iterable
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Collection
+from contextlib import suppress
 from datetime import UTC, datetime
-from functools import partial
 from pathlib import Path
 from typing import Annotated, Literal, NamedTuple
 
@@ -26,9 +25,7 @@ from tasks.base.config.etcd import MAX_COMMON_NAME_LENGTH
 from tasks.base.local import state_dir
 from tasks.base.messages import Command, Message
 from tasks.base.output.progress import emit
-from tasks.data.snapshots.stores.base import SnapshotStore
-from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores, run_on_stores
-from tasks.data.snapshots.stores.confirmation import read_confirmed
+from tasks.data.snapshots.repository import Repository
 from tasks.errors import EtcdFlowsError, StoreError
 from tasks.machines.pki.certificates import certificate_common_name, certificate_fingerprint
 
@@ -130,11 +127,13 @@ def read_issued_certificates(cluster: Cluster, skipped_stores: Collection[str] =
             records.append(_parse_record(state_dir.read_local_file(path, private=False) or b"", str(path)))
         except EtcdFlowsError as error:
             errors.append(error)
-    with _open_stores(cluster) as stores:
-        selected_stores = {name: store for name, store in stores.items() if name not in skipped_stores}
-        contents, store_errors = run_on_stores(selected_stores, _read_last_records)
-    errors += store_errors.values()
-    for where, content in (item for content_by_key in contents.values() for item in content_by_key.items()):
+    contents = dict[str, bytes]()
+    if cluster.snapshots.stores:
+        with Repository.connect(cluster) as repository:
+            selected = repository.select(repository.stores.keys() - skipped_stores)
+            contents, store_errors = selected.read_last_records(_FOLDER, _is_record)
+        errors += store_errors.values()
+    for where, content in contents.items():
         try:
             records.append(_parse_record(content, where))
         except EtcdFlowsError as error:
@@ -158,32 +157,14 @@ def record_certificate(cluster: Cluster, record: CertificateRecord, known: Issue
     state_dir.ensure_state_dir(cluster.pki.state_dir)
     state_dir.make_private_dir(_local_folder(cluster))
     state_dir.write_file_atomically(_local_folder(cluster) / f"{record.series_key}.json", _encode(record), 0o600)
-    with _open_stores(cluster) as stores:
-        _, errors = run_on_stores(
-            stores, partial(_add_missing_records, {**known.records, record.series_key: record}.values())
-        )
+    if not cluster.snapshots.stores:
+        return
+    records = {**known.records, record.series_key: record}.values()
+    with Repository.connect(cluster) as repository:
+        errors = repository.add_records(_FOLDER, {_record_key(last): _encode(last) for last in records})
     for error in errors.values():
         consequence = f". Other machines may not know about {record.name}: run this again when the store works"
         emit("warning", Message("not recorded: ", error.message, consequence))
-
-
-def _open_stores(cluster: Cluster) -> AbstractContextManager[dict[str, SnapshotStore]]:
-    return open_cluster_stores(cluster) if cluster.snapshots.stores else nullcontext({})
-
-
-def _add_missing_records(records: Iterable[CertificateRecord], store: SnapshotStore) -> None:
-    stored_keys = {entry.key for entry in store.list(f"{_FOLDER}/")}
-    for record in records:
-        if _record_key(record) not in stored_keys:
-            store.put(_record_key(record), _encode(record))
-
-
-def _read_last_records(store: SnapshotStore) -> dict[str, bytes]:
-    """The content of each series' last record, by its place for a message."""
-    last_keys = {entry.key.rpartition("/")[0]: entry.key for entry in store.list(f"{_FOLDER}/")}
-    return {
-        f"{key} in store {store.name}": read_confirmed(store, key, is_intact=_is_record) for key in last_keys.values()
-    }
 
 
 def _is_record(content: bytes) -> bool:

@@ -9,12 +9,10 @@ from tasks.base.config.cluster import Cluster, Host
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.progress import emit
 from tasks.data.cluster.facts import certificate_fact_query
-from tasks.data.snapshots.bundle.newer_backups import newer_bundle_errors
-from tasks.data.snapshots.bundle.recovery_bundle import open_intact_bundle
+from tasks.data.snapshots.bundle.search import newer_bundle_errors
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry
-from tasks.data.snapshots.format.age_keys import DecryptionKeys, find_decryption_keys
-from tasks.data.snapshots.format.signing import load_or_create_signing_key
-from tasks.data.snapshots.repository import Repository, open_repository, read_repository
+from tasks.data.snapshots.keyring import Keyring
+from tasks.data.snapshots.repository import Repository, open_repository
 from tasks.errors import EtcdFlowsError, StoreUnavailable
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.hosts.gather import read_host_facts
@@ -72,7 +70,7 @@ def recover_ca_if_missing(cluster: Cluster) -> None:
         authority = load_ca_without_key(cluster)
         if not cluster.supports("setup") or (authority and authority.can_issue):
             return
-        if cluster.snapshots.stores and find_decryption_keys(cluster.snapshots):
+        if cluster.snapshots.stores and Keyring(cluster).has_age_key:
             facts, _ = run_on_hosts(cluster.hosts, in_thread(partial(_read_certificate_facts, cluster)))
             fingerprints = find_ca_fingerprints(cluster, facts)
             if fingerprints and (authority is None or authority.fingerprint in fingerprints):
@@ -86,20 +84,20 @@ def _read_certificate_facts(cluster: Cluster, host: Host) -> HostFacts:
 
 
 def _import_ca_from_bundle(cluster: Cluster, facts: Mapping[str, HostFacts], store: str, owner: Cluster) -> None:
-    keys, fingerprints = find_decryption_keys(owner.snapshots), find_ca_fingerprints(cluster, facts)
+    has_age_key, fingerprints = Keyring(owner).has_age_key, find_ca_fingerprints(cluster, facts)
     # Without the age key, the stores are read only to warn before a new CA replaces one that they have.
     may_lose_ca = not fingerprints and owner.snapshots.encryption.enabled
-    if not owner.snapshots.stores or (keys is None and not may_lose_ca):
+    if not owner.snapshots.stores or not (has_age_key or may_lose_ca):
         return
     with open_repository(owner, store, only_latest=True) as repository:
-        if not _has_ca_in_newest_backups(repository, keys, fingerprints):
-            repository = read_repository(owner, repository.stores)
+        if not _has_ca_in_newest_backups(repository, fingerprints):
+            repository = repository.read()
         snapshots = list_snapshots_with_ca(repository.catalogs, fingerprints)
         if not snapshots:
             return
         # An older bundle may have a CA that was replaced since.
         same_ca_snapshots = list_snapshots_with_ca(repository.catalogs, {snapshots[0].manifest.bundled_ca})
-        snapshot, bundle = open_intact_bundle(repository, keys, same_ca_snapshots)
+        snapshot, bundle = repository.open_bundle(same_ca_snapshots, needs_key=False)
     if load_ca_without_key(cluster) is None:
         # While the CA is being replaced, the hosts may trust one more than the bundle has.
         hosts_pem = decide_cluster_ca(cluster.with_only_hosts(facts), facts, None).pem_to_import
@@ -116,16 +114,14 @@ def _import_ca_from_bundle(cluster: Cluster, facts: Mapping[str, HostFacts], sto
         emit("warning", Message("the CA may be outdated (", doubt, "): ", consequence))
 
 
-def _has_ca_in_newest_backups(
-    repository: Repository, keys: DecryptionKeys | None, fingerprints: Collection[str]
-) -> bool:
+def _has_ca_in_newest_backups(repository: Repository, fingerprints: Collection[str]) -> bool:
     """Whether the newest backup of each store has one of these CAs, in a bundle that opens."""
     with_ca = list_snapshots_with_ca(repository.catalogs, fingerprints)
     for newest in (catalog.newest_backup for catalog in repository.catalogs):
         if newest is None or newest not in with_ca:
             return False
         try:
-            open_intact_bundle(repository, keys, [newest])
+            repository.open_bundle([newest])
         except EtcdFlowsError:
             return False
     return True
@@ -174,7 +170,7 @@ def ensure_ca_for_plan(cluster: Cluster, plan: Plan) -> CertificateAuthority | N
             advice = "keep a copy outside your data centre, since backups contain it only if they are encrypted"
         emit("info", f"created a new CA in {cluster.pki.state_dir}, which reinstalled hosts will need: {advice}")
         authority = create_ca(cluster.pki, cluster.name, now)
-        load_or_create_signing_key(cluster)  # now, so that workers which share that directory have the same
+        Keyring(cluster).ensure_public_key()  # now, so that workers which share that directory have the same
         return authority
     if plan.authority.adopt is not None:
         import_ca_certificate(cluster.pki, plan.authority.adopt)

@@ -6,19 +6,15 @@ plan.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext, suppress
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.findings import Finding
 from tasks.base.local.state_dir import check_state_dir_writable
 from tasks.data.cluster.readable_snapshots import check_can_decrypt_new_snapshots, unopened_snapshot_error
 from tasks.data.cluster.safety_snapshot import not_stored_error
-from tasks.data.snapshots.capture.withheld_uploads import check_any_store_gets_data, load_upload_keys
-from tasks.data.snapshots.format.signing import load_signing_key
-from tasks.data.snapshots.stores.base import SnapshotStore
-from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores, run_on_stores
-from tasks.data.snapshots.stores.probe import write_test_object
-from tasks.errors import EtcdFlowsError, Refused, UploadWithheld, merge_identical_errors, raise_if_errors
+from tasks.data.snapshots.keyring import Keyring
+from tasks.data.snapshots.repository import Repository
+from tasks.errors import EtcdFlowsError, Refused, merge_identical_errors, raise_if_errors
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.hosts.programs import describe_missing_programs, format_install_remedy
 from tasks.machines.install.download import fetch_etcd_releases
@@ -55,9 +51,9 @@ def check_needs(
     errors += collect_error(lambda: _check_ca_for_plan(cluster, plan))
     needs = {phase.needs for phase in plan.phases}
     if needs & {"keys", "store", "upload"}:
-        snapshot_errors = collect_error(lambda: check_snapshot_keys(cluster))
+        snapshot_errors = collect_error(lambda: Keyring(cluster).check_can_store())
         if "upload" in needs:
-            snapshot_errors = snapshot_errors or collect_error(lambda: check_any_store_gets_data(cluster.snapshots))
+            snapshot_errors = snapshot_errors or collect_error(lambda: Keyring(cluster).check_can_upload())
         if needs & {"store", "upload"}:
             snapshot_errors += collect_error(lambda: check_any_store_writable(cluster))
         errors += [not_stored_error(error) for error in snapshot_errors]
@@ -86,43 +82,10 @@ def missing_program_errors(facts: Mapping[str, HostFacts]) -> list[Refused]:
     )
 
 
-def check_snapshot_keys(cluster: Cluster) -> None:
-    """Check that this machine can encrypt and sign a snapshot. No key is created.
-
-    Raises:
-        InputError, PkiError: It can't.
-    """
-    with suppress(UploadWithheld):  # see check_any_store_gets_data
-        load_upload_keys(cluster)
-    if load_signing_key(cluster) is None:
-        check_state_dir_writable(cluster.pki.state_dir)
-
-
-def check_any_store_writable(cluster: Cluster, stores: Mapping[str, SnapshotStore] | None = None) -> None:
-    """Check that at least one store has credentials, or a directory that can be written. No request is sent.
-
-    Args:
-        stores: The cluster's stores, if they are open: a new client for S3 takes a fifth of a second.
-
-    Raises:
-        InputError: The cluster file has no store.
-        StoreError, MultipleErrors: None has.
-    """
-    _check_any_store(cluster, lambda store: store.check_can_write(), stores)
-
-
-def check_any_store_accepts_objects(cluster: Cluster) -> None:
-    """Like :func:`check_any_store_writable`, but by writing a small object; so it is not for a plan."""
-    _check_any_store(cluster, write_test_object)
-
-
-def _check_any_store(
-    cluster: Cluster, check: Callable[[SnapshotStore], None], stores: Mapping[str, SnapshotStore] | None = None
-) -> None:
-    with nullcontext(stores) if stores else open_cluster_stores(cluster) as open_stores:
-        writable, errors = run_on_stores(open_stores, check, patience=0)
-    if not writable:
-        raise_if_errors(list(errors.values()), "no store can be written")
+def check_any_store_writable(cluster: Cluster, *, by_writing: bool = False) -> None:
+    """Open the stores for :meth:`Repository.check_any_store_writable`; raises ``InputError`` if there is none."""
+    with Repository.connect(cluster) as repository:
+        repository.check_any_store_writable(by_writing=by_writing)
 
 
 def _check_ca_for_plan(cluster: Cluster, plan: Plan) -> None:

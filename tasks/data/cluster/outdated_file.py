@@ -1,10 +1,8 @@
 """Judging the cluster file by the hosts, the members and the stores; a flow does so when it first inspects them."""
 
 from collections.abc import Iterable
-from concurrent.futures import wait
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.setting_history import FileStatus, SettingHistory
@@ -15,14 +13,11 @@ from tasks.data.cluster.present_settings import list_replaced_settings
 from tasks.data.cluster.state import ClusterState
 from tasks.data.snapshots.bundle.current_file import (
     advise_on_outdated_file,
-    extract_history,
     judge_cluster_file,
-    read_newest_manifests,
 )
-from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
+from tasks.data.snapshots.repository import Repository
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.machines.hosts.history_file import list_host_histories
-from tasks.machines.parallel import start_in_daemon_thread
 
 #: Seconds for which a store may delay a flow that does not need it.
 _STORE_PATIENCE_SECONDS = 5.0
@@ -56,13 +51,9 @@ def judge_state(state: ClusterState, store_histories: Iterable[SettingHistory]) 
 
 def read_store_histories(cluster: Cluster, store: str = "") -> list[SettingHistory]:
     """Return the histories of the stores that respond soon; or only of the one with this name."""
-    histories = list[SettingHistory]()
-    with suppress(EtcdFlowsError), open_cluster_stores(cluster, store) as stores:
-        reads = [start_in_daemon_thread(partial(read_newest_manifests, cluster, stores[name]), name) for name in stores]
-        for read in wait(reads, _STORE_PATIENCE_SECONDS).done:
-            with suppress(EtcdFlowsError):
-                histories.append(extract_history(read.result()))
-    return histories
+    with suppress(EtcdFlowsError), Repository.connect(cluster, store) as repository:
+        return repository.read_setting_histories(_STORE_PATIENCE_SECONDS)
+    return []
 
 
 def check_file_is_current(cluster: Cluster, *sections: str) -> None:

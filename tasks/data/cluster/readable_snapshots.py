@@ -7,7 +7,7 @@ from tasks.base.messages import Message, Options
 from tasks.base.output.progress import emit
 from tasks.base.overrides import Override
 from tasks.data.snapshots.catalog import find_named_snapshot
-from tasks.data.snapshots.format.age_keys import require_decryption_keys
+from tasks.data.snapshots.keyring import Keyring
 from tasks.data.snapshots.repository import open_repository
 from tasks.data.snapshots.verify import verify_and_record
 from tasks.errors import EtcdFlowsError, Refused, SnapshotDamaged
@@ -41,7 +41,7 @@ def check_can_decrypt_new_snapshots(cluster: Cluster) -> None:
         InputError: It has none.
     """
     if cluster.snapshots.encryption.enabled:
-        require_decryption_keys(cluster.snapshots)
+        Keyring(cluster).require_age_keys()
 
 
 def unopened_snapshot_error(cause: EtcdFlowsError) -> Refused:

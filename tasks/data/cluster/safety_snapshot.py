@@ -5,6 +5,7 @@ from collections.abc import Callable, Collection
 from datetime import UTC, datetime
 
 from tasks.base.config.cluster import Cluster
+from tasks.base.copy_id import new_snapshot_id
 from tasks.base.local.durable import fsync_directory
 from tasks.base.local.state_dir import cluster_state_dir, make_private_dir
 from tasks.base.messages import Message, Options
@@ -14,7 +15,7 @@ from tasks.data.cluster.facts import read_current_timeline
 from tasks.data.cluster.state import ClusterState
 from tasks.data.snapshots.capture.tasks import save_snapshot, take_snapshot
 from tasks.data.snapshots.database import Database
-from tasks.data.snapshots.format.manifest import Manifest, new_snapshot_id
+from tasks.data.snapshots.format.manifest import Manifest
 from tasks.errors import EtcdFlowsError, Refused, SnapshotError, is_upload_withheld
 from tasks.machines.install.identity import timeline_to_sign
 from tasks.machines.plans.executor import warn_and_continue

@@ -22,16 +22,17 @@ from dataclasses import replace
 from datetime import UTC, datetime
 
 from tasks.base.config.cluster import Cluster
+from tasks.base.copy_id import new_snapshot_id
 from tasks.base.run import current_run
 from tasks.data.copies.containment import Purpose, contains
 from tasks.data.copies.data_copy import DataCopy, Difference
 from tasks.data.copies.inventory import ClusterRevision, Inventory
 from tasks.data.copies.stored_copies import StoredCopies, find_time_after, list_stored_copies
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry, StoredMark
-from tasks.data.snapshots.format.manifest import Manifest, new_snapshot_id
+from tasks.data.snapshots.format.manifest import Manifest
 from tasks.data.snapshots.format.marks import DIFFERENCE_PIN_PREFIX, Equal, Mark, Pin, Split
 from tasks.data.snapshots.format.signing import is_listed_machine
-from tasks.data.snapshots.repository import Repository, reopen_repository
+from tasks.data.snapshots.repository import Repository
 from tasks.errors import EtcdFlowsError, StoreError
 from tasks.machines.timelines.record import EMPTY_REVISION
 
@@ -173,7 +174,9 @@ def write_marks(
     try:
         # Without a list, each machine ignores the snapshots of the others, too, and so removes none of them.
         needs_pins = bool(cluster.snapshots.signing.trusted_keys) and not is_listed_machine(cluster)
-        with nullcontext(repository) if repository else reopen_repository(cluster, catalogs) as open_repository:
+        with (
+            nullcontext(repository) if repository else Repository.connect(cluster, catalogs=catalogs) as open_repository
+        ):
             for catalog in catalogs:
                 try:
                     for mark in _list_marks_of_store(catalog, marks, needs_pins=needs_pins):

@@ -6,7 +6,7 @@ from tasks.base.local.scratch import local_scratch_directory
 from tasks.data.cluster.state import ClusterState
 from tasks.data.kubernetes.api_server import find_api_servers
 from tasks.data.snapshots.capture.importing import import_database, store_file
-from tasks.data.snapshots.capture.upload import build_backup_request, open_upload_target
+from tasks.data.snapshots.capture.upload import BackupRequest, open_upload_target
 from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.format.manifest import SnapshotKind
 from tasks.data.snapshots.verify.temporary_member import inspect_snapshot_file
@@ -27,7 +27,7 @@ def preserve_database(
         EtcdFlowsError: No store has accepted it, or etcd does not start on a database without its log.
     """
     cluster = state.cluster
-    request = build_backup_request(cluster, timeline_to_sign(cluster, state.facts, database.timeline), kind, reason)
+    request = BackupRequest(cluster, timeline_to_sign(cluster, state.facts, database.timeline), kind, reason=reason)
     request = replace(request, superseded_by=superseded_by)
     # Other data may be from before an upgrade of Kubernetes.
     with open_upload_target(cluster, _list_kubernetes_versions(state) if superseded_by else ()) as target:

@@ -23,7 +23,7 @@ from tasks.data.copies.stored_copies import StoredCopies
 from tasks.data.copies.survey import CopySurvey
 from tasks.data.snapshots.catalog import Catalog
 from tasks.data.snapshots.database.file import Database
-from tasks.data.snapshots.repository import reopen_repository
+from tasks.data.snapshots.repository import Repository
 from tasks.errors import EtcdFlowsError
 from tasks.machines.timelines.host_timelines import known_timeline_numbers
 from tasks.machines.timelines.record import Timeline, TimelineSource
@@ -186,7 +186,7 @@ def _is_damaged_snapshot(cluster: Cluster, catalogs: Sequence[Catalog], source: 
     if not snapshot_id or snapshot_id == source.copy_id.snapshot_id:
         return False
     entries = [entry for catalog in catalogs for entry in catalog.entries if entry.id == snapshot_id]
-    with suppress(EtcdFlowsError), reopen_repository(cluster, catalogs) as repository:
+    with suppress(EtcdFlowsError), Repository.connect(cluster, catalogs=catalogs) as repository:
         return bool(entries) and all(compare_snapshot_copy(repository, entry).damage for entry in entries)
     return False
 

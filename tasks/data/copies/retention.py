@@ -24,7 +24,7 @@ from datetime import datetime
 from itertools import pairwise
 
 from tasks.base.config.snapshots import RetentionSettings
-from tasks.base.copy_id import CopyId
+from tasks.base.copy_id import CopyId, parse_snapshot_id_time
 from tasks.data.copies.change_retention import find_possible_base_snapshot_ids
 from tasks.data.copies.containment import Purpose, contains
 from tasks.data.copies.inventory import Inventory
@@ -32,7 +32,6 @@ from tasks.data.copies.retention_rules import RetentionCandidate, decide_retenti
 from tasks.data.copies.stored_copies import list_stored_copies
 from tasks.data.copies.witnesses import find_uncompared_ids
 from tasks.data.snapshots.catalog import Catalog, IgnoredManifest
-from tasks.data.snapshots.format.manifest import parse_snapshot_id_time
 from tasks.data.snapshots.verify.drills import list_recorded_drills
 
 

@@ -14,7 +14,6 @@ from tasks.data.kubernetes.encryption import (
     parse_encryption_config,
     sample_stored_values,
 )
-from tasks.data.snapshots.bundle.recovery_bundle import open_intact_bundle
 from tasks.data.snapshots.repository import Repository
 from tasks.errors import SnapshotError
 from tasks.machines.hosts.control_plane_files import ControlPlaneFiles
@@ -61,7 +60,7 @@ def find_stored_keys(repository: Repository, as_of: float, samples: Sequence[Sto
     problems, bundle_errors = list[str](), list[SnapshotError]()
     for candidates in filter(None, (earlier, later)):
         try:
-            entry, bundle = open_intact_bundle(repository, repository.decryption_keys, candidates)
+            entry, bundle = repository.open_bundle(candidates)
         except SnapshotError as error:
             emit("warning", error.message)
             bundle_errors.append(error)

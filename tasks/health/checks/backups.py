@@ -12,8 +12,8 @@ from tasks.base.output.units import format_time
 from tasks.base.run import task
 from tasks.data.copies import ClusterComparison, list_pin_reminders, list_reported_lost_keys
 from tasks.data.snapshots.backup_age import max_backup_age_seconds
-from tasks.data.snapshots.capture.withheld_uploads import list_withheld_stores
 from tasks.data.snapshots.catalog import Catalog, UnusableNewerData, extend_entry_to_last_change
+from tasks.data.snapshots.keyring import Keyring
 from tasks.errors import EtcdFlowsError, Refused, StoreElsewhere, join_reasons, join_remedies
 from tasks.health.advice.evidence import NewestBackup
 from tasks.health.advice.live import compare_with_heads
@@ -78,7 +78,7 @@ def _lost_key_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> list[Fi
 
 
 def _withheld_store_findings(observation: Observation) -> list[Finding]:
-    errors = list_withheld_stores(observation.cluster, observation.catalogs).values()
+    errors = Keyring(observation.cluster).list_withheld_stores(observation.catalogs).values()
     return [Finding.from_error("warning", error) for error in errors]
 
 

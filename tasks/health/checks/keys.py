@@ -10,16 +10,7 @@ from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.promises import CAN_BE_RESTORED
 from tasks.base.output.units import format_time
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry
-from tasks.data.snapshots.format.age_keys import load_encryption_keys, missing_age_key_remedy, require_decryption_keys
-from tasks.data.snapshots.format.marks import MISSING_KEY_ID
-from tasks.data.snapshots.format.signing import (
-    UNLISTED_KEY_PROBLEM,
-    format_line_to_add,
-    format_public_key,
-    is_listed_machine,
-    load_signing_key,
-)
-from tasks.data.snapshots.verify.integrity import can_decrypt_snapshot
+from tasks.data.snapshots.keyring import Keyring
 from tasks.errors import InputError
 from tasks.health.checks.stored_backups import name_backups, restorability_check
 from tasks.health.model import Check, doctor_check
@@ -32,11 +23,11 @@ def signing_key_finding(cluster: Cluster) -> Finding:
     Raises:
         PkiError, InputError: A key exists, but can't be used.
     """
-    key = load_signing_key(cluster)
-    if key and not is_listed_machine(cluster):
-        return Finding.warning(UNLISTED_KEY_PROBLEM, format_line_to_add(cluster, key))
-    if key:
-        return Finding.ok(f"this machine signs with {format_public_key(key)}, listed in the cluster file")
+    keyring = Keyring(cluster)
+    if warning := keyring.unlisted_key_warning:
+        return Finding.warning(*warning)
+    if public_key := keyring.public_key:
+        return Finding.ok(f"this machine signs with {public_key}, listed in the cluster file")
     if _has_taken_backups(cluster):
         text = f"the signing key in {cluster.pki.state_dir} is gone, so other machines would ignore the next backups"
         remedy = Message("create one, and add the line that this prints: ", Command("snapshots key", cluster=cluster))
@@ -62,9 +53,9 @@ def encryption_key_finding(cluster: Cluster) -> Finding:
         text: Wording = "snapshots are not encrypted: anyone who can read a store gets all secrets of the cluster"
         return Finding.warning(text, ENCRYPTION_CHOICE_REMEDY)
     if settings.identity:
-        load_encryption_keys(cluster.snapshots)
+        Keyring(cluster).require_recipients()
     try:
-        require_decryption_keys(cluster.snapshots)
+        Keyring(cluster).require_age_keys()
     except InputError as error:
         text = Message(error.message, "; without it, nothing can be verified or restored here")
         return Finding.warning(text, error.remedy or "")
@@ -78,19 +69,18 @@ def decryption_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> Iterat
     if newest is None or newest.manifest.encryption == "none":
         return
     try:
-        keys = require_decryption_keys(cluster.snapshots)
+        keys = Keyring(cluster).require_age_keys()
     except InputError as error:
         yield _report_last_opened(cluster, catalogs, newest, error.message)
         return
-    if can_decrypt_snapshot(newest.manifest, keys):
+    if own_keys := [key for key in keys if key in newest.manifest.recipients]:
         yield Finding.ok("this machine can decrypt the newest backup")
-        own_keys = [key for key in keys.public_keys if key in newest.manifest.recipients]
         if not _is_key_known_elsewhere(cluster, _list_with_same_keys(catalogs, newest)):
             yield _report_only_key(cluster, own_keys)
     else:
         text = f"the newest backup, {newest.id}, can't be decrypted with {cluster.snapshots.encryption.identity}"
         remedy = Message(
-            f"{missing_age_key_remedy(newest.manifest.recipients)}; if nobody has it, correct "
+            f"{newest.manifest.missing_key_remedy}; if nobody has it, correct "
             "snapshots.encryption.recipients, and run: ",
             Command("snapshot-backup", cluster=cluster),
         )
@@ -144,7 +134,7 @@ def _missing_key_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> Iter
     entries.sort(key=lambda entry: entry.id, reverse=True)
     for recipients in dict.fromkeys(entry.manifest.recipients for entry in entries):
         copies = [entry for entry in entries if entry.manifest.recipients == recipients]
-        if any(MISSING_KEY_ID in copy.status.ended_ids for copy in copies):
+        if any(not copy.list_warnings("missing-key") for copy in copies):
             continue
         text = (
             f"no known age key decrypts {name_backups(copies)}: {' or '.join(recipients)} was replaced, and "
@@ -152,7 +142,7 @@ def _missing_key_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> Iter
         )
         verify = Command("verify-snapshots", cluster=cluster)
         remedy = Message(
-            f"on the machine that has the age keys, {missing_age_key_remedy(recipients)}, and run ",
+            f"on the machine that has the age keys, {copies[0].manifest.missing_key_remedy}, and run ",
             verify.in_backticks,
             "; if that key is lost, end this warning: ",
             Command("snapshots acknowledge", copies[0].id, cluster=cluster),

@@ -9,10 +9,8 @@ from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.promises import CAN_BE_RESTORED
 from tasks.data.cluster.authority import find_ca_fingerprints, list_snapshots_with_ca
 from tasks.data.cluster.state import ClusterState
-from tasks.data.snapshots.bundle.recovery_bundle import describe_bundle_damage
 from tasks.data.snapshots.catalog import Catalog
-from tasks.data.snapshots.stores.base import SnapshotStore
-from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
+from tasks.data.snapshots.repository import Repository
 from tasks.errors import EtcdFlowsError
 from tasks.health.model import Check
 from tasks.health.observe import Observation, healthy_state
@@ -41,24 +39,23 @@ def bundle_findings(cluster: Cluster, facts: Mapping[str, HostFacts], catalogs: 
         StoreUnavailable: A store does not respond.
     """
     if not cluster.snapshots.stores:
-        yield from _ca_findings(cluster, facts, (), {})
+        yield from _ca_findings(Repository(cluster, {}), facts)
         return
-    with open_cluster_stores(cluster) as stores:
+    with Repository.connect(cluster, catalogs=catalogs) as repository:
         for newest in (catalog.newest_backup for catalog in catalogs):
-            if newest and (damage := describe_bundle_damage(newest, stores[newest.store])):
+            if newest and (damage := repository.describe_bundle_damage(newest)):
                 text = f"the newest backup in {newest.store}, {newest.id}: {damage}"
                 yield Finding.warning(text, Command("snapshot-backup", cluster=cluster))
-        yield from _ca_findings(cluster, facts, catalogs, stores)
+        yield from _ca_findings(repository, facts)
 
 
-def _ca_findings(
-    cluster: Cluster, facts: Mapping[str, HostFacts], catalogs: Sequence[Catalog], stores: Mapping[str, SnapshotStore]
-) -> Iterator[Finding]:
+def _ca_findings(repository: Repository, facts: Mapping[str, HostFacts]) -> Iterator[Finding]:
     """Reinstalled hosts need certificates of the CA that clients trust.
 
     Raises:
         PkiError, InputError: This machine has the CA's key, but can't use it.
     """
+    cluster, catalogs = repository.cluster, repository.catalogs
     if cluster.is_externally_managed:
         return
     fingerprints = find_ca_fingerprints(cluster, facts)
@@ -69,7 +66,7 @@ def _ca_findings(
     snapshots = [entry for entry in list_snapshots_with_ca(catalogs, fingerprints) if not entry.is_key_missing]
     newest_ids = {catalog.newest_backup.id for catalog in catalogs if catalog.newest_backup}
     snapshots.sort(key=lambda entry: entry.id not in newest_ids)  # before any safety snapshot that is newer
-    intact_ids = (entry.id for entry in snapshots if not describe_bundle_damage(entry, stores[entry.store]))
+    intact_ids = (entry.id for entry in snapshots if not repository.describe_bundle_damage(entry))
     bundled_id = next(intact_ids, "")
     if bundled_id in newest_ids:
         yield Finding.ok("the CA is in the recovery bundle of the newest backup")

@@ -1,22 +1,17 @@
 """Whether this machine can use each store, and what it finds there."""
 
 from collections.abc import Iterator
-from contextlib import closing, suppress
+from contextlib import suppress
 from datetime import UTC, datetime
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.snapshots import StoreSettings
 from tasks.base.findings import Finding, FindingLevel
-from tasks.base.local.state_dir import cluster_state_dir
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.units import format_age, plural
-from tasks.data.snapshots.catalog import Catalog, describe_lost_snapshots, lost_snapshots_remedy
-from tasks.data.snapshots.format.age_keys import load_decryption_keys, missing_age_key_remedy
-from tasks.data.snapshots.format.signing import is_listed_machine, load_signing_key
-from tasks.data.snapshots.repository import read_repository
-from tasks.data.snapshots.stores.kinds import create_store_client
-from tasks.data.snapshots.stores.probe import probe_store
-from tasks.data.snapshots.verify.integrity import can_decrypt_snapshot
+from tasks.data.snapshots.catalog import Catalog
+from tasks.data.snapshots.keyring import Keyring
+from tasks.data.snapshots.repository import Repository, open_repository
 from tasks.errors import InputError
 from tasks.health.checks.access import BLOCK_NOT_CHECKED, needs_block
 from tasks.health.model import Check, doctor_check
@@ -31,31 +26,25 @@ def store_access_findings(cluster: Cluster, settings: StoreSettings) -> list[Fin
     """
     if needs_block(settings):
         return [Finding.ok(f"{settings.name}: {BLOCK_NOT_CHECKED}")]
-    store = create_store_client(settings, cluster.name, cluster_state_dir(cluster))
-    try:
-        repository = read_repository(cluster, {settings.name: store})
+    with open_repository(cluster, settings.name) as repository:
         repository.check_any_store_readable()
-        findings = [
-            store_catalog_finding(repository.catalogs[0], datetime.now(UTC), Command("snapshots list", cluster=cluster))
-        ]
-        findings += old_encryption_findings(repository.catalogs[0], cluster)
-        if problem := store.find_lifecycle_problem():
-            text = f"{settings.name} ({store.where}): {problem.text}"
-            findings.append(Finding.warning(text, problem.remedy))
-        return findings
-    finally:
-        store.close()
+        (catalog,) = repository.catalogs
+        findings = [store_catalog_finding(catalog, datetime.now(UTC), Command("snapshots list", cluster=cluster))]
+        findings += old_encryption_findings(catalog, cluster)
+        if problem := repository.find_lifecycle_problem(settings.name):
+            findings.append(Finding.warning(f"{settings.name} ({catalog.where}): {problem.text}", problem.remedy))
+    return findings
 
 
 def store_probe_findings(cluster: Cluster, settings: StoreSettings) -> list[Finding]:
     """Whether everything works that the flows need from a store; tried with test objects."""
     if needs_block(settings):
         return [Finding.ok(f"{settings.name}: {BLOCK_NOT_CHECKED}")]
-    with closing(create_store_client(settings, cluster.name, cluster_state_dir(cluster))) as store:
-        probe = probe_store(store)
+    with Repository.connect(cluster, settings.name) as repository:
+        probe = repository.probe(settings.name)
     findings = []
     if probe.working:
-        text = f"{store.name}: tried with test objects: {', '.join(probe.working)}"
+        text = f"{settings.name}: tried with test objects: {', '.join(probe.working)}"
         if "undelete" not in probe.working and not probe.errors:
             text += "; `snapshots undelete` has no earlier versions to recover here"
         findings.append(Finding.ok(text))
@@ -68,17 +57,16 @@ def store_probe_findings(cluster: Cluster, settings: StoreSettings) -> list[Find
 
 def _takes_backups(cluster: Cluster) -> bool:
     """Whether this machine is meant to take backups. The credentials of others may be meant only to read."""
-    if cluster.snapshots.signing.trusted_keys:
-        return is_listed_machine(cluster)
-    return load_signing_key(cluster) is not None
+    public_key, listed_keys = Keyring(cluster).public_key, cluster.snapshots.signing.trusted_keys
+    return public_key in listed_keys if listed_keys else bool(public_key)
 
 
 def store_catalog_finding(catalog: Catalog, now: datetime, listing: Wording = "") -> Finding:
     """The state of a store's snapshots; ``listing`` is the command that lists them. Pure."""
     store = f"{catalog.store} ({catalog.where})"
-    if lost := describe_lost_snapshots(catalog):
+    if lost := catalog.lost_snapshots_text:
         level: FindingLevel = "error" if catalog.state == "deleted" else "warning"
-        remedy = "" if catalog.state == "unknown" else lost_snapshots_remedy(catalog)
+        remedy = "" if catalog.state == "unknown" else catalog.lost_snapshots_remedy
         return Finding.of(level, Message(f"{store}: ", lost), remedy)
     if catalog.state == "empty":
         return Finding.ok(f"{store}: readable; no snapshot of this cluster yet")
@@ -98,12 +86,12 @@ def old_encryption_findings(catalog: Catalog, cluster: Cluster) -> Iterator[Find
         remedy += Command("prune-snapshots", "--remove", plain[0], "--plan", cluster=cluster)
         yield Finding("warning", "encryption", text, None, remedy)
     with suppress(InputError):  # reported by encryption_key_finding()
-        keys = load_decryption_keys(cluster.snapshots)
-        unpinned = [entry.manifest for entry in catalog.entries if not entry.pinned]
-        if locked := [manifest for manifest in unpinned if keys and not can_decrypt_snapshot(manifest, keys)]:
+        keys = set(Keyring(cluster).require_age_keys())
+        encrypted = [entry.manifest for entry in catalog.entries if entry.manifest.recipients and not entry.pinned]
+        if locked := [manifest for manifest in encrypted if keys.isdisjoint(manifest.recipients)]:
             newest = locked[0]
             text = f"{catalog.store}: snapshots that can't be decrypted here: {len(locked)}, the newest is {newest.id}"
-            remedy = f"keep their keys; to restore {newest.id}: {missing_age_key_remedy(newest.recipients)}"
+            remedy = f"keep their keys; to restore {newest.id}: {newest.missing_key_remedy}"
             yield Finding("warning", "encryption", text, None, remedy)
 
 

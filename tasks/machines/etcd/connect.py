@@ -19,7 +19,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from tasks.base.config.cluster import Cluster, Host, MemberEndpoint
 from tasks.base.messages import Command, Message, Wording
@@ -46,6 +46,7 @@ from tasks.machines.ssh.tunnel import open_ssh_tunnel
 lazy from tasks.machines.etcd.client import EtcdClient, connect_etcd
 
 MemberAddress = Host | MemberEndpoint
+CaptureMethod = Literal["stream", "host"]
 #: Seconds in which a member that has a quorum completes a read.
 _OWN_QUORUM_SECONDS = 2.0
 #: Seconds to wait for a member whose host shows no process. It is asked nevertheless: it may have started by now.
@@ -372,3 +373,8 @@ def connect_to_members(cluster: Cluster) -> Iterator[MemberClients]:
             ).caused_by(errors[0])
         best_status = next(status for status in members.statuses if status.name == members.choices[0].name)
         yield MemberClients(clients, best_status.cluster_id)
+
+
+def get_capture_method(address: MemberAddress) -> CaptureMethod:
+    """How a snapshot gets here from this address: streamed over gRPC, or saved on the host and copied."""
+    return "host" if isinstance(address, Host) else "stream"

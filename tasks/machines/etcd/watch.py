@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, Self
 
 from tasks.base.messages import Command, Message
 from tasks.base.untrusted_input import defuse_foreign_text
-from tasks.errors import AccessDenied, EtcdFlowsError, TransientHostError
+from tasks.errors import AccessDenied, EtcdFlowsError, HostError, TransientHostError
 from tasks.machines.etcd.errors import HistoryCompacted, error_from_refusal
 from tasks.machines.etcd.rpc import import_etcd3, translate_grpc_errors
 
@@ -329,3 +329,11 @@ def _parse_change(event: Any) -> KeyChange:
             key_value.mod_revision, key_value.key, type(key_value)(key=key_value.key).SerializeToString(), True, 0
         )
     return KeyChange(key_value.mod_revision, key_value.key, key_value.SerializeToString(), False, key_value.lease)
+
+
+class HistoryReplaced(HostError):
+    """The cluster's history differs from the stored one."""
+
+
+class RestoredExternally(HistoryReplaced):
+    """The members no longer have the stored data: they were restored by hand, or their virtual machines rolled back."""

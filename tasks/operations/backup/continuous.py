@@ -7,7 +7,7 @@ the snapshots to continue from in :mod:`.base_snapshot`, and those for users and
 import contextvars
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -18,42 +18,30 @@ from typing import NamedTuple
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.current_cluster import use_cluster
 from tasks.base.config.load import load_cluster
+from tasks.base.copy_id import new_snapshot_id
 from tasks.base.local.state_dir import cluster_state_dir, hold_local_command_lock
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.artifacts import publish_blocks
 from tasks.base.output.events import QUORUM_INCIDENT, make_fault, publish_fault, publish_passed
 from tasks.base.output.incidents import CheckResults
 from tasks.base.output.progress import emit
-from tasks.base.output.units import plural
 from tasks.base.run import current_run, task
 from tasks.data.cluster.locking import capture_lock
 from tasks.data.copies import CopySurvey
 from tasks.data.copies.inventory import ClusterRevision
 from tasks.data.copies.marks import list_revision_marks
-from tasks.data.snapshots.capture.change_watcher import ChangeWatcher, HistoryReplaced, RestoredExternally
-from tasks.data.snapshots.capture.segment_backlog import (
-    BACKLOG_UPLOAD_SECONDS,
-    STORE_PATIENCE_SECONDS,
-    SegmentWriter,
-    list_backlog_segments,
-    prepare_segment_backlog_dir,
-    upload_permitted_backlog,
-)
-from tasks.data.snapshots.capture.withheld_uploads import check_any_store_gets_data
-from tasks.data.snapshots.format.age_keys import load_encryption_keys
-from tasks.data.snapshots.format.manifest import Manifest, new_snapshot_id
-from tasks.data.snapshots.format.signing import SigningKey, check_signing_secret, ensure_signing_key, format_public_key
-from tasks.data.snapshots.repository import open_repository, read_repository
-from tasks.data.snapshots.segments.files import SegmentContents, fingerprint_record, short_signer_id
-from tasks.data.snapshots.segments.packing import PackingResult, pack_and_verify_segments
-from tasks.data.snapshots.stores.base import SnapshotStore
-from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores, run_on_stores
+from tasks.data.snapshots.capture.change_watcher import ChangeWatcher
+from tasks.data.snapshots.capture.segment_backlog import SegmentWriter
+from tasks.data.snapshots.format.manifest import Manifest
+from tasks.data.snapshots.keyring import Keyring
+from tasks.data.snapshots.repository import Repository, open_repository
+from tasks.data.snapshots.segments.files import SegmentContents
 from tasks.errors import EtcdFlowsError, HostError, InputError, UploadWithheld
 from tasks.health.checks.backups import CHANGES_LATE_SECONDS, REPORT_INTERVAL_SECONDS
 from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.etcd.connect import connect_to_members
 from tasks.machines.etcd.failover import MemberClients
-from tasks.machines.etcd.watch import RevisionCompacted
+from tasks.machines.etcd.watch import HistoryReplaced, RestoredExternally, RevisionCompacted
 from tasks.machines.parallel import start_in_daemon_thread
 from tasks.operations.backup.auth_snapshots import AuthSnapshots, find_stored_auth
 from tasks.operations.backup.base_snapshot import lock_against_backups, take_base_snapshot
@@ -73,8 +61,8 @@ MAX_CATCH_UP_REVISIONS = 1_000_000
 #: Seconds without stored changes after which an event is sent while stores are still getting earlier changes.
 BACKLOG_LATE_SECONDS = 900.0
 _RETRY_PAUSE_SECONDS = 2.0
-#: Seconds for which a run packs the segments of one store, so that it has ended before the next run gets to them.
-_PACKING_SECONDS = 900.0
+#: Seconds for which the recorder waits for a store after another one has responded.
+_STORE_PATIENCE_SECONDS = 10.0
 
 
 class _WrittenSegment(NamedTuple):
@@ -195,37 +183,35 @@ class ChangeRecorder:
         cluster = self.cluster
         file_version = _modification_time(cluster)
         try:
-            check_any_store_gets_data(cluster.snapshots)
+            Keyring(cluster).check_can_upload(is_regular=True)
         except UploadWithheld as error:  # waiting does not help
             raise InputError.from_cause(error) from error
-        with open_cluster_stores(cluster) as stores:
-            check_signing_secret(cluster)
-            signing_key = ensure_signing_key(cluster)
+        with Repository.connect(cluster) as repository:
+            Keyring(cluster).ensure_public_key(warns_if_unlisted=True)
             # This is done even while the cluster is down. The writer uploads the rest, and reports the stores that
             # fail.
-            upload = partial(upload_permitted_backlog, cluster, time_limit=BACKLOG_UPLOAD_SECONDS)
-            run_on_stores(stores, upload, STORE_PATIENCE_SECONDS)
+            repository.upload_backlog(patience=_STORE_PATIENCE_SECONDS)
             with self._source.connect(cluster) as members:
-                point = self._resumed_point = self._find_resume_point(stores, members)
+                point = self._resumed_point = self._find_resume_point(repository, members)
                 if point is None:
                     return
-                writer = SegmentWriter.from_cluster(cluster, stores, signing_key)
-                follow = partial(self._follow_member, members.cluster_id, point, writer, signing_key, file_version)
+                writer = SegmentWriter.for_repository(repository)
+                follow = partial(self._follow_member, members.cluster_id, point, writer, file_version)
                 members.call_with_failover(follow)
 
-    def _find_resume_point(self, stores: Mapping[str, SnapshotStore], members: MemberClients) -> ResumePoint | None:
+    def _find_resume_point(self, repository: Repository, members: MemberClients) -> ResumePoint | None:
         """Find the last stored change. If there is none to continue from, take a snapshot and return None."""
         cluster = self.cluster
         # The backlog is listed before the stores are read, to miss none that a restore is just uploading.
-        backlog = list_backlog_segments(prepare_segment_backlog_dir(cluster), stores)
-        repository = read_repository(cluster, stores, patience=STORE_PATIENCE_SECONDS)
+        backlog = repository.list_backlog()
+        repository = repository.read(patience=_STORE_PATIENCE_SECONDS)
         point = find_resume_point(
             repository.catalogs,
             members.cluster_id,
             datetime.now(UTC),
             snapshot_id=self._base_snapshot_id,
             backlog=backlog,
-            encryption_keys=load_encryption_keys(cluster.snapshots),
+            recipients=Keyring(cluster).require_recipients(),
         )
         asked_at = datetime.now(UTC)
         newest_revision = members.call_with_failover(lambda client: client.newest_revision())
@@ -249,17 +235,8 @@ class ChangeRecorder:
         return None
 
     def _follow_member(
-        self,
-        cluster_id: str,
-        point: ResumePoint,
-        writer: SegmentWriter,
-        signing_key: SigningKey,
-        file_version: float,
-        client: EtcdClient,
+        self, cluster_id: str, point: ResumePoint, writer: SegmentWriter, file_version: float, client: EtcdClient
     ) -> None:
-        def is_last_stored(record: bytes) -> bool:
-            return fingerprint_record(record, signing_key) == point.fingerprint
-
         if client.status().cluster_id != cluster_id:
             raise HostError(
                 "the cluster was restored in the meantime",
@@ -267,9 +244,7 @@ class ChangeRecorder:
                 remedy="nothing; the run continues with the restored data",
             )
         emit("info", f"reading the changes after revision {point.after} from {client.host}")
-        can_compare = point.fingerprint and point.signer in ("", short_signer_id(format_public_key(signing_key)))
-        interval = _segment_interval(self.cluster)
-        is_last = is_last_stored if can_compare else None
+        interval, is_last = _segment_interval(self.cluster), writer.make_record_matcher(point.fingerprint, point.signer)
         with ChangeWatcher(
             client, point.lineage, point.after, point.since, is_last, behind_since=point.behind_since
         ) as watcher:
@@ -348,8 +323,8 @@ class ChangeRecorder:
 
         def record() -> None:
             try:
-                with open_cluster_stores(cluster) as stores, self._source.connect(cluster) as members:
-                    writer = SegmentWriter.from_cluster(cluster, stores, ensure_signing_key(cluster))
+                with Repository.connect(cluster) as repository, self._source.connect(cluster) as members:
+                    writer = SegmentWriter.for_repository(repository)
                     members.call_with_failover(partial(follow, writer))
             except EtcdFlowsError as error:
                 emit("warning", Message(error.message, "; no changes are stored until the snapshot is complete"))
@@ -425,37 +400,6 @@ def _describe_with_remedy(error: EtcdFlowsError) -> Wording:
 def store_changes(recorder: ChangeRecorder) -> None:
     """Run :meth:`ChangeRecorder.record_until_deadline` as one task."""
     recorder.record_until_deadline()
-
-
-@task("pack-changes")
-def pack_changes(cluster: Cluster) -> str:
-    """Pack the segments of past hours in each store; the next run repeats what fails.
-
-    Returns:
-        Which stored changes can't be restored; empty if all can.
-    """
-    signing_key, damage = ensure_signing_key(cluster), ""
-    is_listed = format_public_key(signing_key) in cluster.snapshots.signing.trusted_keys
-    with open_repository(cluster) as repository:
-        for catalog in repository.catalogs:
-            store, deadline = repository.stores[catalog.store], time.monotonic() + _PACKING_SECONDS
-            try:
-                now = datetime.now(UTC)
-                result = pack_and_verify_segments(store, catalog, now, signing_key, deadline, is_key_listed=is_listed)
-            except EtcdFlowsError as error:
-                result = PackingResult(problems=(error.message,))
-            if result.packed:
-                emit("info", f"{catalog.store}: {plural(result.packed, 'change file')} packed")
-            if result.refusals:  # no warning: that is what an immutable store is for
-                emit("info", Message(f"{catalog.store}: change files stay unpacked for now: ", result.refusals[0]))
-            if result.problems:
-                emit(
-                    "warning",
-                    Message(f"{catalog.store}: some stored changes can't be read or packed: ", result.problems[0]),
-                )
-            if result.damaged:
-                damage = f"changes in {catalog.store} are damaged"
-    return damage
 
 
 @task("renew-base-snapshot")

@@ -22,7 +22,7 @@ from tasks.data.snapshots.capture.witness_records import read_witness_records
 from tasks.data.snapshots.catalog import Catalog
 from tasks.data.snapshots.format.manifest import Manifest
 from tasks.data.snapshots.format.marks import Pin
-from tasks.data.snapshots.repository import read_repository
+from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.errors import EtcdFlowsError
@@ -59,7 +59,7 @@ def compare_new_backup(
     A store that can't be read is left out: retention, which follows, reports that.
     """
     witness_records = read_witness_records(cluster)
-    repository = read_repository(cluster, stores)
+    repository = Repository(cluster, stores).read()
     survey = CopySurvey(
         cluster, repository.filter_by_cluster_uuid(manifest.cluster_uuid).catalogs, repository=repository
     )

@@ -4,9 +4,8 @@
 return work on one :class:`Backup`.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from concurrent.futures import Future
-from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -18,18 +17,17 @@ from tasks.base.output.units import format_age, format_size, plural
 from tasks.base.run import Pending
 from tasks.data.copies import find_snapshot
 from tasks.data.copies.missing_data import build_confirmation_command
-from tasks.data.snapshots.capture.member import SnapshotCapture, get_capture_method, open_snapshot_capture
-from tasks.data.snapshots.capture.upload import CompletedBackup, StoredSnapshot, build_backup_request, capture_to_stores
+from tasks.data.snapshots.capture.upload import BackupRequest, CompletedBackup, StoredSnapshot
 from tasks.data.snapshots.catalog import Catalog
-from tasks.data.snapshots.format.age_keys import load_recipients
 from tasks.data.snapshots.format.manifest import SnapshotKind
 from tasks.data.snapshots.format.marks import VerificationLevel
-from tasks.data.snapshots.repository import read_repository
+from tasks.data.snapshots.keyring import Keyring
+from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.phase import StorePhase, StoreResults
 from tasks.data.snapshots.verify import verify_and_record
 from tasks.errors import EtcdFlowsError, SnapshotError, StoreError, raise_if_errors
-from tasks.machines.etcd.connect import MemberAddress, ReachableMembers
+from tasks.machines.etcd.connect import ReachableMembers, get_capture_method
 from tasks.machines.etcd.ranking import find_members_with_other_writes, select_largest_cluster
 from tasks.machines.hosts.lock import ClusterLock
 from tasks.machines.parallel import collect_results
@@ -48,7 +46,6 @@ class Backup:
     """One run of snapshot-backup: its inputs, and the results that its phases add. Creating it sends no requests.
 
     Args:
-        stores: The stores, by name.
         sources: The members to read from, best first.
         kind, reason, requested_by, is_confirmed: The values of these fields in the manifest.
         accept: The words of ``--accept``.
@@ -63,7 +60,7 @@ class Backup:
     """
 
     cluster: Cluster
-    stores: Mapping[str, SnapshotStore]
+    repository: Repository
     sources: ReachableMembers
     kind: SnapshotKind = "manual"
     reason: str = ""
@@ -80,14 +77,15 @@ class Backup:
     #: The capture sets this; it does not exist before.
     snapshot: CompletedBackup = field(init=False)
 
-    def open_capture(self, address: MemberAddress) -> AbstractContextManager[SnapshotCapture]:
-        """Start reading a snapshot from a member."""
-        return open_snapshot_capture(self.cluster, address)
+    @property
+    def locations(self) -> dict[str, str]:
+        """The location of each store, by its name."""
+        return {name: store.where for name, store in self.repository.stores.items()}
 
     @property
-    def stores_with_snapshot(self) -> dict[str, SnapshotStore]:
-        """The stores that have the new snapshot, by name."""
-        return {name: self.stores[name] for name in self.snapshot.manifests}
+    def stores_with_snapshot(self) -> Repository:
+        """The stores that have the new snapshot, with what the hosts have shown about the cluster file."""
+        return replace(self.repository, cluster=self.cluster).select(self.snapshot.manifests)
 
     @property
     def current_catalogs(self) -> list[Catalog]:
@@ -173,15 +171,15 @@ class UploadResults:
     """Passes the result of each upload from the pipeline, which streams to all stores, to the task of that store."""
 
     def __init__(self, backup: Backup) -> None:
-        self._futures = {name: Future[None]() for name in backup.stores}
+        self._futures = {name: Future[None]() for name in backup.locations}
 
-    def wait_for_store(self, store: SnapshotStore, _steps: tuple[Step, ...]) -> tuple[str, ...]:
+    def wait_for_store(self, name: str) -> tuple[str, ...]:
         """Wait until a store has the data and the manifest.
 
         Raises:
             StoreError: The store did not get the snapshot.
         """
-        self._futures[store.name].result()
+        self._futures[name].result()
         return ()
 
     def record(self, snapshot: StoredSnapshot) -> None:
@@ -231,23 +229,29 @@ class CapturePhase(ClusterPhase):
 def plan_capture_and_upload(backup: Backup) -> CapturePhase:
     """Read a snapshot from the best member, and stream it to all stores. If the member fails, the next one is read."""
     uploads = UploadResults(backup)
-    upload_steps = tuple(Step(name, "upload", _describe_upload(backup, store)) for name, store in backup.stores.items())
+    upload_steps = tuple(Step(name, "upload", _describe_upload(backup, name)) for name in backup.locations)
     return CapturePhase(
         "capture-snapshot",
-        f"take a snapshot and write it to {', '.join(backup.stores)}",
+        f"take a snapshot and write it to {', '.join(backup.locations)}",
         _capture_steps(backup),
         partial(_capture, backup, uploads),
         reports_steps=True,
         # The upload is not retried: the stream can't be repeated for one store, and the store retries its own requests.
-        meanwhile=StorePhase("upload-snapshot", "upload it meanwhile", upload_steps, uploads.wait_for_store, None),
+        meanwhile=StorePhase(
+            "upload-snapshot",
+            "upload it meanwhile",
+            upload_steps,
+            lambda store, _: uploads.wait_for_store(store.name),
+            None,
+        ),
         uploads=uploads,
     )
 
 
-def _describe_upload(backup: Backup, store: SnapshotStore) -> str:
-    if store.name in backup.cluster.snapshots.stores_without_encryption_choice:
-        return f"write nothing to {store.where}, since snapshots.encryption is not set"
-    return f"write to {store.where}, compare the checksum, write the signed manifest last"
+def _describe_upload(backup: Backup, name: str) -> str:
+    if name in backup.cluster.snapshots.stores_without_encryption_choice:
+        return f"write nothing to {backup.locations[name]}, since snapshots.encryption is not set"
+    return f"write to {backup.locations[name]}, compare the checksum, write the signed manifest last"
 
 
 def _capture_steps(backup: Backup) -> tuple[Step, ...]:
@@ -258,7 +262,7 @@ def _capture_steps(backup: Backup) -> tuple[Step, ...]:
     if other_members:
         read_summary += f"; if that fails: {', '.join(member.name for member in other_members)}"
     encryption = "NOT encrypted"
-    if recipients := load_recipients(settings):
+    if recipients := Keyring(backup.cluster).recipients:
         encryption = f"encrypted for {plural(len(recipients), 'recipient')}"
     return (
         Step("", "read", read_summary, why=sources.why),
@@ -272,9 +276,11 @@ def _capture(backup: Backup, uploads: UploadResults, _context: RunContext) -> No
         if backup.lock:
             backup.lock.release()  # other stores may take hours longer
 
-    request = build_backup_request(backup.cluster, backup.timeline, backup.kind, backup.reason, backup.requested_by)
+    request = BackupRequest(
+        backup.cluster, backup.timeline, backup.kind, reason=backup.reason, requested_by=backup.requested_by
+    )
     request = replace(request, is_confirmed=backup.is_confirmed, accept=backup.accept)
-    backup.snapshot = capture_to_stores(request, backup.stores, backup.sources, backup.open_capture, on_stored)
+    backup.snapshot = backup.repository.save(request, backup.sources, on_stored)
     uploads.record(backup.snapshot)
 
 
@@ -285,31 +291,31 @@ def plan_verification(backup: Backup) -> ClusterPhase:
     """Read each copy back and open its database. It has no steps unless the cluster file has ``verify: opened``."""
     steps: tuple[Step, ...] = ()
     if backup.cluster.snapshots.verify == "opened":
-        steps = tuple(Step(name, "verify", "download the copy, and open its database") for name in backup.stores)
+        steps = tuple(Step(name, "verify", "download the copy, and open its database") for name in backup.locations)
     work = partial(_verify_copies, backup)
     return ClusterPhase("verify-copies", "verify the stored snapshot", steps, work, reports_steps=True)
 
 
 def _verify_copies(backup: Backup, _context: RunContext) -> None:
     # One after the other, since each needs disk space for two copies of the database.
-    for name, store in backup.stores_with_snapshot.items():
+    for name in backup.snapshot.manifests:
         try:
-            _verify_copy(backup, store)
+            _verify_copy(backup, name)
         except EtcdFlowsError as error:
             backup.verification_errors[name] = error
             emit("failed", error.message, host=name)
     raise_if_errors(list(backup.verification_errors.values()), "the snapshot could not be opened")
 
 
-def _verify_copy(backup: Backup, store: SnapshotStore) -> None:
-    repository = read_repository(backup.cluster, {store.name: store})
+def _verify_copy(backup: Backup, name: str) -> None:
+    repository = backup.repository.select([name]).read()
     repository.check_any_store_readable()
     entry = find_snapshot(repository.catalogs, backup.snapshot.manifest.id)
     result = verify_and_record(repository, entry)
     if result.damage:
         raise SnapshotError(result.damage, state="the snapshot is kept and marked as damaged", remedy=result.remedy)
     key_count = (result.contents and result.contents.keys) or 0
-    emit("done", f"{store.name}: opened, {plural(key_count, 'key')}, as in the manifest", seconds=result.seconds)
+    emit("done", f"{name}: opened, {plural(key_count, 'key')}, as in the manifest", seconds=result.seconds)
 
 
 def _continue_after_failed_verification(_context: RunContext, _failure: PhaseFailure) -> None:
@@ -331,7 +337,7 @@ def plan_comparison(backup: Backup) -> ClusterPhase:
 
     def compare(_context: RunContext) -> None:
         manifest, source = backup.snapshot.manifest, backup.snapshot.address
-        backup.comparison = compare_new_backup(backup.cluster, backup.stores_with_snapshot, manifest, source)
+        backup.comparison = compare_new_backup(backup.cluster, backup.stores_with_snapshot.stores, manifest, source)
 
     summary = "compare revisions, hashes, leases and key counts; if many keys are gone, pin the backup that has them"
     if backup.is_confirmed:
@@ -349,13 +355,16 @@ def plan_retention_review(backup: Backup) -> ClusterPhase:
     def review(_context: RunContext) -> None:
         is_manual = backup.snapshot.manifest.kind != "scheduled"
         backup.prune_review = review_stores(
-            backup.cluster, backup.stores_with_snapshot, is_manual=is_manual, known_catalogs=backup.comparison.catalogs
+            backup.cluster,
+            backup.stores_with_snapshot.stores,
+            is_manual=is_manual,
+            known_catalogs=backup.comparison.catalogs,
         )
 
     settings, is_outdated = backup.cluster.snapshots, bool(backup.cluster.file_status.outdated)
     steps = tuple(
         Step(name, "review", "keep all" if is_outdated else _describe_retention(settings.get_store_retention(name)))
-        for name in backup.stores
+        for name in backup.locations
     )
     return ClusterPhase("review-retention", "decide which snapshots to keep", steps, review, reports_steps=True)
 
@@ -378,7 +387,7 @@ def _describe_retention(retention: RetentionSettings) -> str:
 def plan_snapshot_pruning(backup: Backup) -> StorePhase:
     """Remove what the review has selected from each store. A store that lacks the new snapshot keeps all old ones."""
     summary = "remove the other snapshots, unless scheduled backups do that"
-    steps = tuple(Step(name, "prune", summary) for name in backup.stores if not backup.cluster.file_status.outdated)
+    steps = tuple(Step(name, "prune", summary) for name in backup.locations if not backup.cluster.file_status.outdated)
     return StorePhase("prune-store", "remove old snapshots", steps, partial(_prune, backup))
 
 

@@ -10,6 +10,7 @@ the old file may list a key that was removed since (design.md#bundle).
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import yaml
@@ -17,8 +18,9 @@ import yaml
 from tasks.base.config.snapshots import SERVER_SETTINGS
 from tasks.base.config.values import PathContext
 from tasks.base.config.yaml_reader import YamlLoader
+from tasks.base.local import state_dir
 from tasks.base.output.units import plural
-from tasks.data.snapshots.bundle.recovery_bundle import CLIENT_CERTIFICATE_FILES, RECOVERED_STATE_DIR, RecoveryBundle
+from tasks.data.snapshots.bundle.recovery_bundle import RecoveryBundle
 from tasks.errors import InputError
 from tasks.machines.hosts.control_plane_files import ControlPlaneFiles
 
@@ -29,6 +31,7 @@ _OPTIONAL_PATHS = {
     "release": ("source", "cache"),
     "signing": ("private_key",),
 }
+_RECOVERED_STATE_DIR = "state"
 _KEEP_ALL_SNAPSHOTS = {"last": 100_000, "max_age": "100y"}
 
 
@@ -80,15 +83,15 @@ def recover_cluster_file(
         InputError: The bundle has no cluster file that is valid YAML.
     """
     document = _parse_old_cluster_file(bundle)
-    document["pki"] = {**(document.get("pki") or {}), "state_dir": f"./{RECOVERED_STATE_DIR}"}
+    document["pki"] = {**(document.get("pki") or {}), "state_dir": f"./{_RECOVERED_STATE_DIR}"}
     if hosts:
         document["hosts"] = [dict(host) for host in hosts]
         for name in ("address", "host_key"):  # of the only lost host
             (document.get("ssh") or {}).pop(name, None)
     if hosts and bundle.has_kubernetes_keys:  # the lost hosts may each have had their own setting
         document["etcd"]["data_dir"] = ControlPlaneFiles.from_bundle(bundle.files).etcd_data_dir
-    if CLIENT_CERTIFICATE_FILES["key"] in bundle.files:
-        document["client_certificate"] = {**(document.get("client_certificate") or {}), **CLIENT_CERTIFICATE_FILES}
+    if bundle.client_certificate:
+        document["client_certificate"] = {**(document.get("client_certificate") or {}), **bundle.client_certificate}
     changes = [f"{setting} is left out: it is not here" for setting in _remove_missing_paths(document, (), paths)]
     snapshots = document["snapshots"] = document.get("snapshots") or {}
     if location is not None:
@@ -215,3 +218,27 @@ def _replace_trusted_keys(snapshots: dict[str, Any], trusted_keys: list[str]) ->
         f"snapshots.signing.trusted_keys lacks {plural(len(other_keys), 'key')} of the old file, which you may have "
         "removed since. Add only those of machines that you still trust; until then, their backups are not used"
     ]
+
+
+def extract_recovery_bundle(bundle: RecoveryBundle, directory: Path, cluster_file: bytes) -> tuple[str, ...]:
+    """Write all files but those of Kubernetes, which a restore reads itself, to a new directory; returns their names.
+
+    Raises:
+        InputError: The directory is not empty.
+        PkiError: The directory can't be written.
+    """
+    if directory.exists() and any(directory.iterdir()):
+        raise InputError(f"{directory} is not empty", remedy="use a new directory")
+    state_dir.ensure_state_dir(directory)
+    state_dir.ensure_state_dir(directory / _RECOVERED_STATE_DIR)
+    files = {"cluster.yaml": (cluster_file, 0o600)}
+    for name, content in bundle.files.items():
+        if name in ("ca.crt", "ca.key"):
+            files[f"{_RECOVERED_STATE_DIR}/{name}"] = (content, 0o600 if name == "ca.key" else 0o644)
+        elif name == "cluster.yaml":
+            files["cluster.yaml.was"] = (content, 0o600)
+        elif os.sep not in name:
+            files[name] = (content, 0o600)
+    for name, (content, mode) in files.items():
+        state_dir.write_file_atomically(directory / name, content, mode)
+    return tuple(sorted(files))

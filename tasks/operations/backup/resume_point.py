@@ -1,14 +1,11 @@
 """Where continuous backup resumes, and whether its changes need a newer snapshot to start from. Pure."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 
 from tasks.data.snapshots.backup_age import is_future_dated
 from tasks.data.snapshots.catalog import Catalog, extend_entry_to_last_change
-from tasks.data.snapshots.format.age_keys import EncryptionKeys
-from tasks.data.snapshots.format.codec import SnapshotCodec
-from tasks.data.snapshots.segments.chains import SegmentIndex
 from tasks.data.snapshots.segments.files import ChangeSegment
 
 
@@ -31,7 +28,7 @@ def find_resume_point(
     *,
     snapshot_id: str = "",
     backlog: Sequence[ChangeSegment] = (),
-    encryption_keys: EncryptionKeys | None = None,
+    recipients: Collection[str] = (),
 ) -> ResumePoint | None:
     """Find the point to resume from: after the newest change in any store, or waiting on this machine.
 
@@ -44,16 +41,15 @@ def find_resume_point(
         snapshot_id: Id of the snapshot to start from, if earlier changes are no longer available.
         backlog: Changes on this machine that stores lack, and will get. Without catalogs, only they determine the
             point.
-        encryption_keys: The current encryption keys.
+        recipients: The public keys that new data is encrypted for.
     """
-    codec = SnapshotCodec("none", encryption_keys)
     segment_points, snapshot_points = list[ResumePoint](), list[ResumePoint]()
     for catalog in catalogs:
         usable = {
             entry.id: ResumePoint(f"{cluster_id}.{entry.id}", entry.manifest.revision_min, entry.manifest.started)
             for entry in catalog.entries
             if entry.manifest.etcd_cluster_id == cluster_id and entry.is_selectable
-            if entry.manifest.encryption == codec.encryption and set(entry.manifest.recipients) == set(codec.recipients)
+            if set(entry.manifest.recipients) == set(recipients)
             if (entry.id == snapshot_id if snapshot_id else not is_future_dated(entry.taken_at, now))
         }
         snapshot_points += usable.values()
@@ -98,7 +94,8 @@ def find_outdated_base_snapshot(catalogs: Sequence[Catalog], lineage: str) -> st
     """Id of the newest snapshot of a lineage if restores would have to add too many changes to it; else empty. Pure."""
     snapshots = {entry.id: entry for catalog in catalogs for entry in catalog.entries if not entry.invalid_reason}
     indexes = [
-        SegmentIndex(segment for segment in catalog.segments if segment.lineage == lineage) for catalog in catalogs
+        catalog.with_segments(segment for segment in catalog.segments if segment.lineage == lineage).segments
+        for catalog in catalogs
     ]
     states = (extend_entry_to_last_change(entry, index) for entry in snapshots.values() for index in indexes)
     followed = (state for state in states if state.segment_chain)

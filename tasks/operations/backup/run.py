@@ -1,7 +1,7 @@
 """What a backup does around its phases: it ranks the members, locks the cluster, and publishes its result."""
 
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -25,11 +25,9 @@ from tasks.base.polling import poll_for
 from tasks.base.run import current_run, is_mistake_in_form, task
 from tasks.data.cluster.facts import read_current_timeline
 from tasks.data.cluster.locking import capture_lock
-from tasks.data.cluster.needs import check_any_store_writable, check_snapshot_keys
 from tasks.data.snapshots.bundle.current_file import judge_cluster_file
-from tasks.data.snapshots.capture.withheld_uploads import check_any_store_gets_data
-from tasks.data.snapshots.format.signing import check_signing_secret
-from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.keyring import Keyring
+from tasks.data.snapshots.repository import Repository
 from tasks.errors import EtcdFlowsError, InputError, LockHeld, join_remedies
 from tasks.machines.etcd.connect import ReachableMembers, find_reachable_members
 from tasks.machines.etcd.ranking import find_members_with_other_writes
@@ -44,16 +42,16 @@ _ELECTION_SECONDS = 3
 _read_timeline = task("read-timeline")(read_current_timeline)
 
 
-def check_backup_needs(cluster: Cluster, stores: Mapping[str, SnapshotStore]) -> None:
+def check_backup_needs(repository: Repository) -> None:
     """Check that this machine can take a regular backup.
 
     Raises:
         EtcdFlowsError: A key is missing or unusable, or no store can be written.
     """
-    check_signing_secret(cluster)
-    check_any_store_gets_data(cluster.snapshots)
-    check_snapshot_keys(cluster)
-    check_any_store_writable(cluster, stores)
+    keyring = Keyring(repository.cluster)
+    keyring.check_can_upload(is_regular=True)
+    keyring.check_can_store()
+    repository.check_any_store_writable()
 
 
 @contextmanager
@@ -118,7 +116,9 @@ class BackupPublisher:
 def _publish_result(backup: Backup, seconds: float) -> Wording:
     cluster, manifest = backup.cluster, backup.snapshot.manifest
     metrics = run_result_metrics("backup", datetime.now(UTC), None if backup.has_failed else seconds)
-    metrics_error = publish_metrics(cluster, metrics, stores=backup.stores, known_catalogs=backup.current_catalogs)
+    metrics_error = publish_metrics(
+        cluster, metrics, repository=backup.repository, known_catalogs=backup.current_catalogs
+    )
     payload = {
         "snapshot": manifest.id,
         "stores": sorted(backup.snapshot.manifests),

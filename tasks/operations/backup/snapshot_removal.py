@@ -12,6 +12,7 @@ from datetime import MAXYEAR, datetime, timedelta
 
 from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.config.snapshots import ContinuousBackupSettings, RetentionSettings
+from tasks.base.copy_id import check_name_unambiguous, shorten_snapshot_id
 from tasks.base.messages import Command, Message, Wording, join_messages
 from tasks.base.output.progress import emit
 from tasks.base.output.units import format_size, format_time, plural
@@ -23,13 +24,8 @@ from tasks.data.copies.restore_sources import find_source_segments, find_unfinis
 from tasks.data.copies.retention import assess_snapshots, list_retention_candidates, may_expire_changes
 from tasks.data.copies.retention_rules import decide_retention
 from tasks.data.snapshots.backup_age import is_future_dated
-from tasks.data.snapshots.catalog import (
-    Catalog,
-    describe_lost_snapshots,
-    extend_entry_to_last_change,
-    lost_snapshots_remedy,
-)
-from tasks.data.snapshots.format.manifest import check_name_unambiguous, manifest_key, shorten_snapshot_id
+from tasks.data.snapshots.catalog import Catalog, extend_entry_to_last_change
+from tasks.data.snapshots.format.manifest import manifest_key
 from tasks.data.snapshots.segments.files import ChangeSegment
 from tasks.data.snapshots.stores.base import PARALLEL_STORE_READS, ObjectInfo, SnapshotStore
 from tasks.data.snapshots.stores.cluster_stores import build_store_copy_command
@@ -346,11 +342,11 @@ def _segment_removal_step(review: RetentionReview, segments: Sequence[ChangeSegm
 
 def _review_notes(review: RetentionReview) -> list[Wording]:
     notes: list[Wording] = []
-    if lost := describe_lost_snapshots(review.catalog):
+    if lost := review.catalog.lost_snapshots_text:
         is_certain = review.catalog.state != "unknown"
         notes.append(
             Message(f"{review.store}: ", lost)
-            + (Message(". ", lost_snapshots_remedy(review.catalog)) if is_certain else "")
+            + (Message(". ", review.catalog.lost_snapshots_remedy) if is_certain else "")
         )
     if review.catalog.trusted_keys is None and review.catalog.ignored:
         notes.append(

@@ -5,12 +5,12 @@ from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 from textwrap import shorten
 
+from tasks.base.copy_id import shorten_snapshot_id
 from tasks.base.messages import Message, join_messages
 from tasks.base.output.blocks import Table
 from tasks.base.output.units import format_age, format_date, format_size, format_time, plural, replace_unprintable
-from tasks.data.snapshots.catalog import DAMAGE_KINDS, Catalog, CatalogEntry, describe_lost_snapshots
-from tasks.data.snapshots.format.manifest import CORRUPT_ALARM_NOTE, Manifest, shorten_snapshot_id
-from tasks.data.snapshots.format.marks import Verification
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry
+from tasks.data.snapshots.format.manifest import Manifest
 
 #: Maximum characters for the reason of a snapshot, and for what is wrong with it; ``snapshots show`` prints all.
 MAX_TABLE_NOTE_CHARS = 60
@@ -77,9 +77,7 @@ def _snapshot_row(copies: SnapshotCopies, now: datetime) -> tuple[str, ...]:
 
 def count_snapshot_keys(copies: SnapshotCopies) -> int | None:
     """Return a snapshot's number of keys, from its manifest or from a verification; None if neither has it."""
-    marks = (mark for copy in copies for mark in copy.list_marks(Verification))
-    counts = [copies[0].manifest.keys, *(mark.contents.keys for mark in marks if mark.contents)]
-    return next((count for count in counts if count is not None), None)
+    return next((copy.key_count for copy in copies if copy.key_count is not None), None)
 
 
 def describe_snapshot(copies: SnapshotCopies) -> str:
@@ -88,7 +86,7 @@ def describe_snapshot(copies: SnapshotCopies) -> str:
     notes = [
         "OUTVOTED" if any(copy.is_outvoted for copy in copies) else "",
         _shorten_note(manifest.reason),
-        CORRUPT_ALARM_NOTE if manifest.alarm else "",
+        manifest.alarm_note,
         join_by_store([(copy.store, _describe_problems(copy)) for copy in copies]),
         "pinned" if any(copy.pinned for copy in copies) else "",
     ]
@@ -98,7 +96,7 @@ def describe_snapshot(copies: SnapshotCopies) -> str:
 def _describe_problems(copy: CatalogEntry) -> str:
     if copy.invalid_reason:
         return _shorten_note(copy.invalid_reason)
-    problems = sorted({damage.kind.replace("-", " ") for damage in copy.list_problems(*DAMAGE_KINDS)})
+    problems = sorted({damage.kind.replace("-", " ") for damage in copy.damaged_parts})
     if copy.is_key_missing:
         problems.append("age key missing")
     return ", ".join(problems)
@@ -134,7 +132,7 @@ def summarize_catalog(catalog: Catalog) -> Message:
         f"{_describe_verified_snapshots(catalog)}; {newest}"
     )
     return join_messages(
-        "; ", (part for part in (summary, describe_recovery_windows(catalog), describe_lost_snapshots(catalog)) if part)
+        "; ", (part for part in (summary, describe_recovery_windows(catalog), catalog.lost_snapshots_text) if part)
     )
 
 

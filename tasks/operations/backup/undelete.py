@@ -6,10 +6,11 @@ last, so an interrupted run leaves no incomplete snapshot. Running it again reco
 
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
-from datetime import datetime
+from datetime import UTC, datetime
 
 from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.config.snapshots import RetentionSettings
+from tasks.base.copy_id import shorten_snapshot_id
 from tasks.base.messages import Command, Message
 from tasks.base.output.units import format_size, plural
 from tasks.data.copies.retention import assess_snapshots
@@ -22,11 +23,12 @@ from tasks.data.snapshots.catalog import (
     find_recoverable_snapshots,
     read_original_catalog,
 )
-from tasks.data.snapshots.format.manifest import manifest_key, shorten_snapshot_id
+from tasks.data.snapshots.format.manifest import manifest_key
+from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.segments.files import ChangeSegment
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.phase import StorePhase
-from tasks.errors import InputError, StoreError
+from tasks.errors import EtcdFlowsError, InputError, StoreError
 from tasks.machines.plans.model import PlainAction, Plan, Step, make_plan
 
 
@@ -48,6 +50,19 @@ class DeletedSnapshots:
     older: int = 0  # number of other deleted snapshots, which retention does not keep
     changes: tuple[ChangeSegment, ...] = ()  # to recover: those after the newest snapshot
     trusted_keys: str | None = None  # the keys with which they were found
+
+
+def review_deleted_snapshots(repository: Repository, named: Collection[str]) -> tuple[Plan, dict[str, EtcdFlowsError]]:
+    """Return :func:`plan_undelete` for the stores that can be read, and the errors of the others by name."""
+    cluster, now = repository.cluster, datetime.now(UTC)
+    deletions, errors = list[DeletedSnapshots](), dict[str, EtcdFlowsError](repository.failed)
+    for catalog in repository.catalogs:
+        store, retention = repository.stores[catalog.store], cluster.snapshots.get_store_retention(catalog.store)
+        try:
+            deletions.append(find_snapshots_to_undelete(store, catalog, cluster.name, retention, now, named))
+        except StoreError as error:
+            errors[catalog.store] = error
+    return plan_undelete(cluster.name, deletions, named), errors
 
 
 def find_snapshots_to_undelete(

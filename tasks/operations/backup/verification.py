@@ -1,6 +1,6 @@
 """The steps of verify-snapshots around the verification: read the stores, and publish the result."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 
@@ -8,8 +8,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Command, Message, Wording, join_messages
 from tasks.base.output.events import describe_cause, publish_error, publish_event, publish_fault, publish_passed
 from tasks.base.run import is_mistake_in_form, task
-from tasks.data.snapshots.repository import Repository, read_repository
-from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.verify import VerificationRun
 from tasks.errors import EtcdFlowsError, LockHeld, join_remedies
 from tasks.health.checks.stored_backups import damage_findings
@@ -23,8 +22,7 @@ def add_known_damage(repository: Repository, verification: VerificationRun, *, o
         only_chosen: Whether to leave out the snapshots that the run has not chosen.
     """
     cluster = repository.cluster
-    stores = {name: store for name, store in repository.stores.items() if name not in verification.store_errors}
-    updated = read_repository(cluster, stores)
+    updated = repository.select(repository.stores.keys() - verification.store_errors).read()
     chosen_ids = {entry.id for entry in verification.queue.chosen} if only_chosen else None
     findings = tuple(damage_findings(cluster, updated.catalogs, chosen_ids))
     return replace(verification, known_damage=findings, store_errors={**verification.store_errors, **updated.failed})
@@ -74,12 +72,12 @@ def publish_verification_event(cluster: Cluster, verification: VerificationRun, 
 
 
 @task("read-stores")
-def read_stores(cluster: Cluster, stores: Mapping[str, SnapshotStore]) -> Repository:
+def read_stores(repository: Repository, signers: Sequence[str] | None = None) -> Repository:
     """Read the catalogs of the stores in parallel, as one task. Each record is read there, since that verifies it.
 
     Raises:
         StoreError, MultipleErrors: No store can be read.
     """
-    repository = read_repository(cluster, stores, use_cache=False)
+    repository = repository.read(use_cache=False)
     repository.check_any_store_readable()
-    return repository
+    return repository if signers is None else repository.with_signers(signers)

@@ -1,6 +1,6 @@
 """Collecting and publishing the metrics at the end of a flow. An error is only a warning, and never fails the run."""
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import nullcontext
 from datetime import UTC, datetime
 
@@ -9,9 +9,7 @@ from tasks.base.messages import Message, Wording
 from tasks.base.output.progress import emit
 from tasks.data.cluster.facts import gather_certificate_facts
 from tasks.data.snapshots.catalog import Catalog
-from tasks.data.snapshots.repository import read_repository
-from tasks.data.snapshots.stores.base import SnapshotStore
-from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
+from tasks.data.snapshots.repository import Repository
 from tasks.errors import EtcdFlowsError
 from tasks.machines.pki.renewal import member_cert_expiries
 from tasks.operations.monitoring.flow_metrics import (
@@ -28,14 +26,14 @@ from tasks.operations.monitoring.flow_metrics import (
 def publish_metrics(
     cluster: Cluster,
     *updates: MetricUpdate,
-    stores: Mapping[str, SnapshotStore] | None = None,
+    repository: Repository | None = None,
     known_catalogs: Sequence[Catalog] = (),
     read_stores: bool = True,
 ) -> Wording:
     """Publish metrics for Prometheus, if the cluster file says where.
 
     Args:
-        stores: The stores by name, if the caller has opened them already.
+        repository: All stores, if the caller has opened them already; they are read again.
         known_catalogs: Current catalogs of some of them, which are then not read again.
         read_stores: Whether to read the stores. Metrics about backups are based on what the stores list
             (design.md#backup-age).
@@ -48,7 +46,7 @@ def publish_metrics(
     try:
         all_updates = [*updates, configured_limit_metrics(cluster, datetime.now(UTC))]
         if read_stores and cluster.snapshots.stores:
-            all_updates += _read_store_metrics(cluster, stores, known_catalogs)
+            all_updates += _read_store_metrics(cluster, repository, known_catalogs)
         publish_metric_updates(cluster, all_updates, lambda text: emit("warning", text))
     except Exception as error:  # noqa: BLE001 - metrics must never fail a backup
         reason = error.message if isinstance(error, EtcdFlowsError) else f"{type(error).__name__}: {error}"
@@ -81,12 +79,12 @@ def publish_host_metrics(cluster: Cluster, names: Collection[str]) -> None:
 
 
 def _read_store_metrics(
-    cluster: Cluster, stores: Mapping[str, SnapshotStore] | None, known_catalogs: Sequence[Catalog]
+    cluster: Cluster, repository: Repository | None, known_catalogs: Sequence[Catalog]
 ) -> Iterator[MetricUpdate]:
     """Metrics about all stores, and about the last recorded drill."""
     try:
-        with nullcontext(stores) if stores else open_cluster_stores(cluster) as opened:
-            repository = read_repository(cluster, opened, known=known_catalogs)
+        with nullcontext(repository) if repository else Repository.connect(cluster) as opened:
+            repository = opened.read(known=known_catalogs)
         now = datetime.now(UTC)
     except EtcdFlowsError as error:
         emit("warning", Message("no metrics about the stores: ", error.message))

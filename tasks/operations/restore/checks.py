@@ -17,11 +17,7 @@ from tasks.data.cluster.fencing import check_old_members_fenced, members_outside
 from tasks.data.cluster.member_probe import describe_refused_handshakes, try_handshakes
 from tasks.data.cluster.state import ClusterState, dead_host_args
 from tasks.data.copies import RestoreSource, SnapshotChoice
-from tasks.data.snapshots.catalog import check_snapshot_listed
-from tasks.data.snapshots.format.manifest import is_name_of_snapshot
-from tasks.data.snapshots.repository import read_repository
-from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores, run_on_stores
-from tasks.data.snapshots.stores.manifests import list_manifest_ids
+from tasks.data.snapshots.repository import Repository
 from tasks.errors import (
     EtcdFlowsError,
     InputError,
@@ -82,15 +78,8 @@ def check_snapshot_exists(cluster: Cluster, choice: SnapshotChoice) -> None:
     """
     if choice.snapshot in ("", "latest") or choice.is_point_in_time:
         return
-    name = CopyId(choice.snapshot).snapshot_id
-    with suppress(Refused, StoreError), open_cluster_stores(cluster, choice.store) as stores:
-        listed_ids, failed = run_on_stores(stores, list_manifest_ids, _STORE_PATIENCE_SECONDS)
-        if failed or any(is_name_of_snapshot(name, listed_id) for ids in listed_ids.values() for listed_id in ids):
-            return
-        # Only the catalogs have the deleted snapshots, and what the error says about the others.
-        repository = read_repository(cluster, stores, patience=_STORE_PATIENCE_SECONDS)
-        if not repository.failed:
-            check_snapshot_listed(repository.catalogs, name)
+    with suppress(Refused, StoreError), Repository.connect(cluster, choice.store) as repository:
+        repository.check_snapshot_exists(CopyId(choice.snapshot).snapshot_id, _STORE_PATIENCE_SECONDS)
 
 
 @task("check-preconditions")
@@ -347,5 +336,5 @@ def check_store_configured(cluster: Cluster, choice: SnapshotChoice) -> None:
         InputError: It has no such store, or none at all.
     """
     if choice.snapshot or choice.store:
-        with open_cluster_stores(cluster, choice.store):
+        with Repository.connect(cluster, choice.store):
             pass

@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.etcd import admin_common_names
 from tasks.base.config.hosts import ClientLogin
+from tasks.base.config.recovery_target import FALLBACK_LEASE_TTL_SECONDS
 from tasks.base.config.values import format_size_setting
 from tasks.base.messages import Message, Options, Wording
 from tasks.base.output.keys import format_key
@@ -18,7 +19,6 @@ from tasks.base.output.units import format_duration, format_size, plural
 from tasks.base.overrides import Override
 from tasks.data.copies import RestoreSource
 from tasks.data.snapshots.database import DatabaseContents, DatabaseEdits, DatabaseLease
-from tasks.data.snapshots.segments.rebuild import FALLBACK_LEASE_TTL_SECONDS
 from tasks.errors import Refused
 from tasks.machines.etcd.quota import QUOTA_FULL_RATIO, is_database_full
 from tasks.operations.restore.auth import PreviousAuth

@@ -8,14 +8,13 @@ from functools import cached_property
 from pathlib import Path
 
 from tasks.base.config.cluster import Cluster, Host
-from tasks.base.copy_id import CopyId
+from tasks.base.copy_id import CopyId, is_snapshot_id
 from tasks.base.messages import Command, Message, Options, Wording
 from tasks.base.run import current_run
 from tasks.data.cluster.disk_space import required_bytes_for_data
 from tasks.data.cluster.state import ClusterState
 from tasks.data.copies import Loss, RestoreSource, SnapshotChoice
 from tasks.data.snapshots.database import Database
-from tasks.data.snapshots.format.manifest import is_snapshot_id
 from tasks.errors import Refused
 from tasks.machines.hosts.kinds import get_host_kind
 from tasks.machines.install.data_dirs import build_state_file

@@ -7,12 +7,15 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 
-from tasks.base.config.cluster import Host
+from tasks.base.config.cluster import Cluster, Host
+from tasks.base.messages import Message
+from tasks.base.output.progress import emit
 from tasks.base.output.units import format_size, plural
 from tasks.data.copies import Replacement
 from tasks.data.kubernetes.api_server import plan_api_check
 from tasks.data.snapshots.capture.tasks import take_snapshot
-from tasks.data.snapshots.repository.pending_changes import upload_pending_changes
+from tasks.data.snapshots.repository import Repository
+from tasks.errors import EtcdFlowsError
 from tasks.machines.install.actions import StartMember
 from tasks.machines.install.binaries import plan_install_etcd, plan_version_switch
 from tasks.machines.install.data_dirs import (
@@ -263,9 +266,21 @@ def back_up_restored_data(restore: Restore) -> Phase:
     """Take a backup, if there is a store: the newest one may be of the data that was replaced."""
 
     def back_up(context: RunContext) -> None:
-        upload_pending_changes(context.cluster)
+        _upload_backlog(context.cluster)
         take_snapshot(context.cluster, restore.data.timeline, "manual", "after a restore", context.lock)
 
     step = Step("", "back-up", "upload any changes that wait on this machine; write a snapshot to all stores")
     steps = (step,) if restore.cluster.snapshots.stores else ()
     return ClusterPhase("back-up", "back up the restored data", steps, back_up)
+
+
+def _upload_backlog(cluster: Cluster) -> None:
+    """Let other machines find the states that were named. After a minute, continuous-backup does the rest."""
+    errors: Iterable[EtcdFlowsError]
+    with Repository.connect(cluster) as repository:
+        try:
+            errors = repository.upload_backlog(seconds=60).values()
+        except EtcdFlowsError as error:
+            errors = [error]
+    for failure in errors:
+        emit("warning", Message("changes still wait on this machine: ", failure.message))

@@ -20,7 +20,7 @@ from tasks.base.local.scratch import local_scratch_directory
 from tasks.base.messages import Command, Message
 from tasks.base.output.progress import emit
 from tasks.base.overrides import Override
-from tasks.data.cluster.needs import check_any_store_accepts_objects
+from tasks.data.cluster.needs import check_any_store_writable
 from tasks.data.cluster.safety_snapshot import (
     PREVIOUS_DATA_REASON,
     not_stored_error,
@@ -182,7 +182,7 @@ def check_previous_data_can_be_stored(restore: Restore, context: RunContext) -> 
     cluster, directories = restore.cluster, list_data_dirs_to_store(restore)
     current_paths = {new_name: CopyId(name).path for name, new_name in restore.moved_dirs.items()}
     try:
-        check_any_store_accepts_objects(cluster)
+        check_any_store_writable(cluster, by_writing=True)
         sizes = [
             _measure_data_dir(cluster.host(first.host), current_paths.get(first, first.path))
             for first, *_ in restore.loss.group_equal_members(directories)

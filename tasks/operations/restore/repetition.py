@@ -7,7 +7,7 @@ since, nor report success while the cluster has other data than was requested.
 from dataclasses import replace
 
 from tasks.base.config.cluster import Cluster
-from tasks.base.copy_id import CopyId
+from tasks.base.copy_id import CopyId, is_name_of_snapshot
 from tasks.base.local.scratch import local_scratch_directory
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.next_steps import NextStep, run_step
@@ -19,7 +19,6 @@ from tasks.data.cluster.faults import usable_timelines
 from tasks.data.cluster.state import ClusterState
 from tasks.data.copies import RestoreSource, SnapshotChoice
 from tasks.data.snapshots.database import DatabaseContents
-from tasks.data.snapshots.format.manifest import is_name_of_snapshot
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.health.advice.diagnoses import diagnose
 from tasks.health.advice.evidence import Evidence

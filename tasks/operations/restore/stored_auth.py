@@ -10,9 +10,7 @@ from tasks.base.overrides import Override
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry
 from tasks.data.snapshots.database import Database
 from tasks.data.snapshots.database.contents import read_database_auth
-from tasks.data.snapshots.format.manifest import IMPORTED_KINDS
-from tasks.data.snapshots.repository import reopen_repository
-from tasks.data.snapshots.segments.files import segment_sort_key
+from tasks.data.snapshots.repository import Repository
 from tasks.errors import EtcdFlowsError, Refused, SnapshotDamaged
 from tasks.machines.etcd.members import REFUSING_AUTH, AuthStatus
 from tasks.operations.restore.auth import AuthPlace, PreviousAuth
@@ -57,7 +55,7 @@ def check_file_keeps_auth(
 
 def find_newest_snapshot(catalogs: Sequence[Catalog]) -> CatalogEntry | None:
     """Return the snapshot with the cluster's newest users, of any kind. Pure."""
-    entries = [entry for catalog in catalogs for entry in catalog.entries if entry.kind not in IMPORTED_KINDS]
+    entries = [entry for catalog in catalogs for entry in catalog.entries if not entry.manifest.is_imported]
     entries.sort(key=lambda entry: (entry.snapshot_time, entry.is_selectable), reverse=True)
     return next((entry for entry in entries if not entry.is_outvoted), None)  # even a damaged one has its manifest
 
@@ -83,12 +81,11 @@ def read_auth_of_changes(owner: Cluster, catalogs: Sequence[Catalog], newest: Ca
     """Read the last changes of a snapshot's etcd cluster, unless they were stored before the snapshot."""
     last_segments = []
     for catalog in catalogs:
-        segments = [segment for segment in catalog.segments if segment.cluster_id == newest.manifest.data_cluster_id]
-        last = max(segments, key=lambda segment: (segment.lineage, segment_sort_key(segment)), default=None)
+        last = catalog.find_last_segment(newest.manifest.data_cluster_id)
         if last and max(last.ended, last.stored_at) >= newest.snapshot_time:
             last_segments.append(last)
     last_segments.sort(key=lambda segment: (segment.ended, segment.began), reverse=True)
     if last_segments:
-        with suppress(EtcdFlowsError), reopen_repository(owner, catalogs) as repository:
+        with suppress(EtcdFlowsError), Repository.connect(owner, catalogs=catalogs) as repository:
             return repository.read_changes(last_segments).auth
     return None

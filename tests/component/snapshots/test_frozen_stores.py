@@ -14,7 +14,6 @@ import pytest
 from tasks.base.config.load import load_cluster
 from tasks.data.clients.issued_certificates import read_issued_certificates
 from tasks.data.snapshots.catalog import read_catalog
-from tasks.data.snapshots.format.marks import mark_to_json
 from tasks.data.snapshots.format.signing import SIGNATURE_LINE_BYTES
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tests.support.robustness.data_files import read_values
@@ -85,7 +84,7 @@ def test_the_stores_have_every_kind_of_object_and_none_is_ignored(release: str, 
             assert mark
             kinds.add(mark.kind)
             stored = json.loads(store.get(key)[:-SIGNATURE_LINE_BYTES])
-            written_again = {name: value for name, value in mark_to_json(mark).items() if name in stored}
+            written_again = {name: value for name, value in mark.to_json().items() if name in stored}
             assert json.dumps(written_again) == json.dumps(stored), "the same values, in the same order"
         for entry in catalog.entries:
             kinds |= {entry.kind, Path(entry.manifest.object).name, *(["bundle"] if entry.bundle else [])}

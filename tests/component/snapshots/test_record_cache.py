@@ -16,6 +16,7 @@ from tasks.data.copies.restore_source import SnapshotChoice
 from tasks.data.snapshots.catalog import Catalog
 from tasks.data.snapshots.format.manifest import Manifest, manifest_key
 from tasks.data.snapshots.format.marks import Pin, write_mark
+from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.stores.last_seen import LastSeenRecord
 from tasks.data.snapshots.stores.manifests import find_vanished_snapshot
 from tasks.data.snapshots.stores.s3 import S3Store
@@ -136,7 +137,7 @@ def test_a_store_that_can_only_be_listed_is_an_error_as_without_a_cache(site: Si
 
 def test_the_verification_reads_the_store_itself_and_later_commands_know_its_result(site: Site) -> None:
     site.refuse(manifest_key(site.manifests[1].id))
-    (catalog,) = read_stores(site.make_cluster(last=9), {"offsite": site.store}).catalogs
+    (catalog,) = read_stores(Repository(site.make_cluster(last=9), {"offsite": site.store})).catalogs
     assert [ignored.id for ignored in catalog.ignored] == [site.manifests[1].id]
     assert site.read() == catalog
 
@@ -170,7 +171,9 @@ def test_a_snapshot_that_is_recorded_by_its_second_is_found_without_listing_the_
 def test_the_name_of_a_snapshot_is_checked_without_reading_a_record(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(checks, "open_cluster_stores", lambda *_args: nullcontext({"offsite": site.store}))
+    monkeypatch.setattr(
+        Repository, "connect", lambda cluster, _: nullcontext(Repository(cluster, {"offsite": site.store}))
+    )
     site.proxy.requests.clear()
     checks.check_snapshot_exists(site.make_cluster(last=9), SnapshotChoice(site.manifests[1].id[-8:]))
     assert len(site.proxy.requests) == 1

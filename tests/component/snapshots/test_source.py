@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tasks.data.snapshots.capture.member import get_capture_method, open_snapshot_capture
+from tasks.data.snapshots.capture.member import open_snapshot_capture
 from tasks.errors import SnapshotError
-from tasks.machines.etcd.connect import find_reachable_members
+from tasks.machines.etcd.connect import find_reachable_members, get_capture_method
 from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS
 from tests.support.etcd.members import Member
 from tests.support.snapshots.etcd_tools import snapshot_revision

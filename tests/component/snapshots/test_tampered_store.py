@@ -20,7 +20,7 @@ from tasks.data.cluster.authority import recover_ca
 from tasks.data.copies.fetch_source import fetch_source
 from tasks.data.copies.restore_source import SnapshotChoice
 from tasks.data.snapshots.bundle.search import find_recovery_bundle
-from tasks.data.snapshots.format.age_keys import load_decryption_keys, load_encryption_keys
+from tasks.data.snapshots.format.age_keys import load_encryption_keys
 from tasks.data.snapshots.format.marks import FailedDrill, write_mark
 from tasks.data.snapshots.format.signing import load_or_create_signing_key
 from tasks.data.snapshots.repository import Repository, open_repository
@@ -104,7 +104,9 @@ class RealStore:
     def _find_resume_point(self, repository: Repository) -> ResumePoint | None:
         cluster_id = self._inspection.views[NAMES[0]].status.cluster_id
         keys = load_encryption_keys(self.cluster.snapshots)
-        return find_resume_point(repository.catalogs, cluster_id, datetime.now(UTC), encryption_keys=keys)
+        return find_resume_point(
+            repository.catalogs, cluster_id, datetime.now(UTC), recipients=keys.recipients if keys else ()
+        )
 
 
 def _list_removed_keys(repository: Repository) -> frozenset[str]:
@@ -132,7 +134,7 @@ def _recover_ca(cluster: Cluster) -> str:
 def _recover_bundle(cluster: Cluster) -> str:
     try:
         with open_repository(cluster) as repository:
-            return find_recovery_bundle(repository, load_decryption_keys(cluster.snapshots), "latest")[0].id
+            return find_recovery_bundle(repository, "latest")[0].id
     except EtcdFlowsError:
         return NAMED
 

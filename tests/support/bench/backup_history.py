@@ -16,8 +16,8 @@ from tasks.data.copies.marks import make_continuation_mark
 from tasks.data.snapshots.bundle.recovery_bundle import recovery_bundle_key
 from tasks.data.snapshots.catalog import read_catalog
 from tasks.data.snapshots.catalog.record_cache import RecordCache
-from tasks.data.snapshots.format.manifest import manifest_key, manifest_to_json, snapshot_data_key
-from tasks.data.snapshots.format.marks import make_verification_mark, mark_to_json
+from tasks.data.snapshots.format.manifest import manifest_key, snapshot_data_key
+from tasks.data.snapshots.format.marks import make_verification_mark
 from tasks.data.snapshots.format.signing import load_or_create_signing_key, load_trusted_public_keys, sign_json
 from tests.lab.releases import VERSIONS
 from tests.support.etcd.loopback import LoopbackCluster, bare_loopback_hosts
@@ -86,9 +86,7 @@ def extend_history(members: LoopbackCluster, server: S3Server, bucket: str, tota
                 replace(verified, snapshot=snapshot_id),
                 replace(compared, snapshot=snapshot_id, compared_with=later_id),
             )
-            records = {manifest_key(snapshot_id): manifest_to_json(manifest)} | {
-                mark.key: mark_to_json(mark) for mark in marks
-            }
+            records = {manifest_key(snapshot_id): manifest.to_json()} | {mark.key: mark.to_json() for mark in marks}
             objects |= {manifest.object: data, recovery_bundle_key(snapshot_id): bundle}
             objects |= {name: sign_json(name, record, key) for name, record in records.items()}
             later_id = snapshot_id

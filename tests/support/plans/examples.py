@@ -26,6 +26,7 @@ from flows.upgrade_cluster import plan_upgrade
 from tasks.base.config.snapshots import RetentionSettings, SnapshotSettings, StoreSettings
 from tasks.data.cluster.keyspace import Keyspace
 from tasks.data.cluster.state import ClusterState, build_cluster_state
+from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.machines.pki.authority import create_ca
 from tasks.machines.pki.rotation_files import prepare_rotation_stage, read_ca_rotation
@@ -136,7 +137,7 @@ def plan_example_backup() -> Plan:
     stores = {name: DirectoryStore(name, Path("/srv", name), cluster.name) for name in ("local", "offsite")}
     statuses = tuple(make_cluster_state("runs", "runs", "runs").statuses.values())
     sources = make_reachable_members(*statuses)
-    return plan_backup(Backup(cluster, stores, sources, "scheduled"))
+    return plan_backup(Backup(cluster, Repository(cluster, stores), sources, "scheduled"))
 
 
 def plan_example_snapshot_pruning() -> Plan:

@@ -27,3 +27,8 @@ def make_repository(
     """Return a repository that reads from one store, and writes marks to it. It has no catalog."""
     cluster = replace(make_cluster(), release=release) if release else make_cluster()
     return _RepositoryWithKeys(cluster, {store.name: store}, (), {}, keys, signing_key)
+
+
+def with_age_keys(repository: Repository, keys: DecryptionKeys | None) -> Repository:
+    """Return the repository with these keys, instead of those that its cluster file refers to."""
+    return _RepositoryWithKeys(repository.cluster, repository.stores, repository.catalogs, repository.failed, keys)

@@ -10,7 +10,7 @@ from typing import Any
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry, read_catalog
-from tasks.data.snapshots.format.manifest import Manifest, manifest_key, manifest_to_json, snapshot_data_key
+from tasks.data.snapshots.format.manifest import Manifest, manifest_key, snapshot_data_key
 from tasks.data.snapshots.format.marks import Pin, VerificationLevel, make_verification_mark, write_mark
 from tasks.data.snapshots.format.signing import SigningKey, format_public_key, sign_json
 from tasks.data.snapshots.stores.base import SnapshotStore
@@ -120,8 +120,8 @@ def upload(store: SnapshotStore, key: str, data: bytes) -> str:
 def serialize_manifest(manifest: Manifest, key: SigningKey | None) -> bytes:
     """Return the manifest as it is stored: signed with ``key``, or unsigned if that is None."""
     if key is None:
-        return json.dumps(manifest_to_json(manifest), indent=2).encode()
-    return sign_json(manifest_key(manifest.id), manifest_to_json(manifest), key)
+        return json.dumps(manifest.to_json(), indent=2).encode()
+    return sign_json(manifest_key(manifest.id), manifest.to_json(), key)
 
 
 def read_store_catalog(store: SnapshotStore, trusted: str | None = TRUSTED) -> Catalog:

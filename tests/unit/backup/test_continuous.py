@@ -133,8 +133,7 @@ def run(clock: Clock) -> Iterator[ClockedRun]:
 @pytest.fixture
 def slow_backlog(monkeypatch: pytest.MonkeyPatch) -> None:
     """Leave time for only two segments of a backlog in each attempt."""
-    for module in (recording, segment_backlog):
-        monkeypatch.setattr(module, "BACKLOG_UPLOAD_SECONDS", 0.0)
+    monkeypatch.setattr(segment_backlog, "BACKLOG_UPLOAD_SECONDS", 0.0)
 
 
 def make_cluster(tmp_path: Path, store_names: tuple[str, ...] = ("local",), **settings: Any) -> Cluster:

@@ -13,6 +13,7 @@ from tasks.data.snapshots.capture.segment_backlog import (
     upload_permitted_backlog,
 )
 from tasks.data.snapshots.format.signing import SigningKey, ensure_signing_key, format_public_key
+from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.segments.files import encode_segment, read_segment
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.directory import DirectoryStore
@@ -37,7 +38,7 @@ def upload_backlog(cluster: Cluster, store: SnapshotStore) -> None:
 
 
 def write_next_segment(cluster: Cluster, store: SnapshotStore) -> None:
-    writer = SegmentWriter.from_cluster(cluster, {store.name: store}, ensure_signing_key(cluster))
+    writer = SegmentWriter.for_repository(Repository(cluster, {store.name: store}))
     writer.write(make_changes(20, 30, NOW))
 
 

@@ -15,12 +15,13 @@ from flows.snapshot_backup import plan_backup
 from tasks.base.config.cluster import MemberEndpoint
 from tasks.base.config.snapshots import RetentionSettings, SnapshotSettings, StoreSettings
 from tasks.base.run import TaskCall
+from tasks.data.snapshots.capture import upload
 from tasks.data.snapshots.capture.member import SnapshotCapture
 from tasks.data.snapshots.catalog import CatalogEntry, read_catalog
 from tasks.data.snapshots.format.signing import ensure_signing_key, load_trusted_public_keys
+from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.stores.base import ObjectInfo, ObjectUpload
 from tasks.data.snapshots.stores.directory import DirectoryStore
-from tasks.data.snapshots.stores.phase import apply_store_plan
 from tasks.data.snapshots.verify import integrity
 from tasks.errors import LockHeld, SnapshotDamaged, SnapshotError, StoreError
 from tasks.machines.etcd.connect import MemberAddress
@@ -73,7 +74,7 @@ class FaultyStore(DirectoryStore):
 class BackupWithoutEtcd(Backup):
     """Its members send bytes that end like a snapshot."""
 
-    stores: Mapping[str, FaultyStore]
+    faulty_stores: Mapping[str, FaultyStore]
     dying_members: tuple[str, ...] = ()
 
     @contextmanager
@@ -136,7 +137,7 @@ def run() -> Iterator[GraphRecordingRun]:
 
 
 @pytest.fixture
-def backup(tmp_path: Path) -> BackupWithoutEtcd:
+def backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> BackupWithoutEtcd:
     """A scheduled backup to two stores. Each has two snapshots, and retention keeps two."""
     cluster = etcd_specs.make_cluster()
     settings = SnapshotSettings(schedule="0 * * * *", verify="opened", retention=KEEP_TWO)
@@ -149,7 +150,10 @@ def backup(tmp_path: Path) -> BackupWithoutEtcd:
             add_stored_snapshot(store, now - timedelta(days=days), key=ensure_signing_key(cluster), **same_data)
     statuses = (member_status("a"), member_status("b"))  # a is the leader
     sources = make_reachable_members(*statuses)
-    return BackupWithoutEtcd(cluster, stores, sources, "scheduled")
+    backup = BackupWithoutEtcd(cluster, Repository(cluster, stores), sources, "scheduled")
+    backup.faulty_stores = stores
+    monkeypatch.setattr(upload, "open_snapshot_capture", lambda _cluster, address: backup.open_capture(address))
+    return backup
 
 
 def apply_backup(backup: Backup) -> BackupReport:
@@ -157,13 +161,13 @@ def apply_backup(backup: Backup) -> BackupReport:
     plan = plan_backup(backup)
     with BackupPublisher(backup.cluster) as publisher:
         with backup_lock(backup):
-            backup.store_results = apply_store_plan(backup.cluster, plan, backup.stores)
+            backup.store_results = backup.repository.apply(plan)
         return BackupReport.from_backup(plan, backup, publisher.publish_result(backup))
 
 
 def stored_entries(backup: BackupWithoutEtcd, store_name: str) -> tuple[CatalogEntry, ...]:
     """The snapshots in a store, newest first."""
-    store = backup.stores[store_name]
+    store = backup.faulty_stores[store_name]
     store.failing_operation = ""
     return read_catalog(store, backup.cluster.name, load_trusted_public_keys(backup.cluster)).entries
 
@@ -171,7 +175,9 @@ def stored_entries(backup: BackupWithoutEtcd, store_name: str) -> tuple[CatalogE
 def stored_ages(backup: BackupWithoutEtcd) -> dict[str, list[int]]:
     """The age in days of each snapshot, by store."""
     now = datetime.now(UTC)
-    return {name: [(now - entry.taken_at).days for entry in stored_entries(backup, name)] for name in backup.stores}
+    return {
+        name: [(now - entry.taken_at).days for entry in stored_entries(backup, name)] for name in backup.faulty_stores
+    }
 
 
 def test_a_backup_captures_and_uploads_then_verifies_then_prunes() -> None:
@@ -206,7 +212,7 @@ def test_all_stores_get_a_verified_snapshot_and_lose_the_oldest(
     report = apply_backup(backup)
     assert (report.exit_code, report.level, run.events) == (0, "opened", ["snapshot.completed"])
     assert stored_ages(backup) == {"local": [0, 1], "offsite": [0, 1]}
-    assert [stored_entries(backup, name)[0].level for name in backup.stores] == ["opened", "opened"]
+    assert [stored_entries(backup, name)[0].level for name in backup.faulty_stores] == ["opened", "opened"]
     assert {name: len(ids) for name, ids in report.removed.items()} == {"local": 1, "offsite": 1}
     planned_labels = {label for phase in plan_backup(backup).phases for label in phase.labels}
     assert run.succeeded_by_label == dict.fromkeys(planned_labels | {"read timeline", "publish result"}, True)
@@ -227,8 +233,8 @@ def test_each_store_keeps_what_its_own_retention_says(backup: BackupWithoutEtcd)
 @pytest.mark.parametrize("operation", ["list", "upload", "put"])
 def test_a_store_that_hangs_does_not_delay_the_snapshot_in_the_other(backup: BackupWithoutEtcd, operation: str) -> None:
     previous_id = stored_entries(backup, "offsite")[0].id
-    backup.stores["local"].hanging_operation = operation
-    backup.stores["local"].hangs_until = lambda: stored_entries(backup, "offsite")[0].id != previous_id
+    backup.faulty_stores["local"].hanging_operation = operation
+    backup.faulty_stores["local"].hangs_until = lambda: stored_entries(backup, "offsite")[0].id != previous_id
     assert apply_backup(backup).exit_code == 0
 
 
@@ -240,7 +246,7 @@ def test_a_manual_backup_removes_nothing_if_there_are_scheduled_ones(backup: Bac
 
 def test_the_later_phases_run_after_the_capture_has_released_the_lock(backup: BackupWithoutEtcd) -> None:
     backup.lock = ClusterLock((), new_lock_owner("run", "snapshot-backup", backup.cluster.name))
-    apply_store_plan(backup.cluster, plan_backup(backup), backup.stores)
+    backup.repository.apply(plan_backup(backup))
     assert backup.lock.closed.is_set()
     assert stored_ages(backup) == {"local": [0, 1], "offsite": [0, 1]}
 
@@ -273,7 +279,7 @@ def test_a_failed_capture_stores_and_removes_nothing(backup: BackupWithoutEtcd, 
 def test_a_store_whose_upload_fails_keeps_its_old_snapshots_and_the_other_continues(
     backup: BackupWithoutEtcd, run: GraphRecordingRun, operation: str
 ) -> None:
-    backup.stores["offsite"].failing_operation = operation
+    backup.faulty_stores["offsite"].failing_operation = operation
     report = apply_backup(backup)
     assert (report.exit_code, report.partial, list(report.failed)) == (1, True, ["offsite"])
     assert report.failed_afterwards == []
@@ -283,7 +289,7 @@ def test_a_store_whose_upload_fails_keeps_its_old_snapshots_and_the_other_contin
 
 
 def test_the_run_ends_with_an_error_if_all_uploads_fail(backup: BackupWithoutEtcd, run: GraphRecordingRun) -> None:
-    for store in backup.stores.values():
+    for store in backup.faulty_stores.values():
         store.failing_operation = "upload"
     with pytest.raises(StoreError, match="no store has the snapshot") as excinfo:
         apply_backup(backup)
@@ -308,7 +314,7 @@ def test_a_store_whose_retention_fails_keeps_all_snapshots_and_the_other_is_prun
     backup: BackupWithoutEtcd, run: GraphRecordingRun, operation: str
 ) -> None:
     backup.cluster = replace(backup.cluster, snapshots=backup.cluster.snapshots.replace(verify="stored"))
-    backup.stores["offsite"].failing_operation = operation
+    backup.faulty_stores["offsite"].failing_operation = operation
     report = apply_backup(backup)
     assert (report.exit_code, report.partial) == (1, False)
     (failure,) = report.failed_afterwards

@@ -17,7 +17,7 @@ from tasks.data.kubernetes.encryption import StoredValue
 from tasks.data.kubernetes.stored_keys import describe_samples, expects_stored_keys, find_stored_keys
 from tasks.data.snapshots.bundle.recovery_bundle import recovery_bundle_key
 from tasks.data.snapshots.capture import control_plane
-from tasks.data.snapshots.repository import Repository, read_repository
+from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import SnapshotError
 from tests.support.config.etcd_specs import make_host
@@ -51,7 +51,7 @@ def make_repository(tmp_path: Path, **kubeadm_settings: Any) -> Repository:
         taken, checksum = NOW + timedelta(hours=hour), sha256(content).hexdigest()
         manifest = add_stored_snapshot(store, taken, hour, bundle_sha256=checksum, has_kubernetes_keys=bool(secret))
         store.put(recovery_bundle_key(manifest.id), content)
-    return read_repository(cluster, {"local": store}, TRUSTED)
+    return Repository(cluster, {"local": store}).read(TRUSTED)
 
 
 def encrypt_secret(secret: bytes) -> StoredValue:

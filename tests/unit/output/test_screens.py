@@ -32,6 +32,7 @@ from tasks.base.output.report import Report
 from tasks.data.copies.loss import Loss
 from tasks.data.snapshots.capture.pipeline import TransferStats
 from tasks.data.snapshots.capture.upload import CompletedBackup
+from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.health.advice.evidence import Evidence, NewestBackup
 from tasks.health.registry import load_checks, run_checks, select_checks
@@ -108,7 +109,7 @@ def make_monitoring_run() -> FinishedRun:
 def make_backup_run() -> FinishedRun:
     stores = {name: DirectoryStore(name, Path("/srv", name), CLUSTER.name) for name in ("local", "offsite")}
     sources = make_reachable_members(*make_cluster_state("runs", "runs", "runs").statuses.values())
-    backup = Backup(CLUSTER, stores, sources, "scheduled")
+    backup = Backup(CLUSTER, Repository(CLUSTER, stores), sources, "scheduled")
     manifest = replace(make_manifest(BACKUP_TIME, b"data"), id=SNAPSHOT_ID, db_bytes=90 << 20, object_bytes=9 << 20)
     transferred = TransferStats(0, "", 0, "", {}, {}, held_seconds=0.8, seconds=1.0)
     backup.snapshot = CompletedBackup(

@@ -9,6 +9,7 @@ import bcrypt
 import pytest
 
 from tasks.base.config.hosts import ClientLogin
+from tasks.base.config.recovery_target import FALLBACK_LEASE_TTL_SECONDS
 from tasks.base.config.secrets import SecretRef
 from tasks.base.overrides import Override
 from tasks.data.copies.restore_source import RestoreSource
@@ -22,7 +23,7 @@ from tasks.data.snapshots.database.contents import (
 )
 from tasks.data.snapshots.database.excerpt import compute_patch
 from tasks.data.snapshots.database.file import Database
-from tasks.data.snapshots.segments.rebuild import FALLBACK_LEASE_TTL_SECONDS, write_compacted_copy
+from tasks.data.snapshots.segments.rebuild import write_compacted_copy
 from tasks.errors import Refused
 from tasks.machines.etcd.members import WITNESS_TTL_SECONDS, AuthStatus
 from tasks.operations.restore.auth import PreviousAuth

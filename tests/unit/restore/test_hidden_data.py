@@ -14,15 +14,16 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.config.encryption import NoEncryption
 from tasks.base.config.secrets import SecretRef
 from tasks.base.config.snapshots import S3Settings, SigningSettings, StoreSettings
+from tasks.base.copy_id import new_snapshot_id
 from tasks.base.local.state_dir import cluster_state_dir, hold_local_command_lock
 from tasks.data.copies.fetch_source import fetch_source
 from tasks.data.copies.latest import find_snapshot
 from tasks.data.copies.restore_source import SnapshotChoice
 from tasks.data.snapshots.capture.member import SnapshotCapture
 from tasks.data.snapshots.capture.upload import BackupRequest, UploadTarget, describe_emptied_store, store_snapshot
-from tasks.data.snapshots.format.manifest import manifest_key, new_snapshot_id
+from tasks.data.snapshots.format.manifest import manifest_key
 from tasks.data.snapshots.format.signing import SIGNING_KEY_FILE, ensure_signing_key
-from tasks.data.snapshots.repository import open_repository, read_repository
+from tasks.data.snapshots.repository import Repository, open_repository
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.data.snapshots.stores.directory import DirectoryBackend, DirectoryStore
 from tasks.data.snapshots.stores.last_seen import LastSeenRecord, LastSeenSnapshot
@@ -57,7 +58,7 @@ def test_latest_is_refused_if_a_store_is_a_directory_of_another_machine(
     assert f"mount {tmp_path}/local here; if local" in str(excinfo.value)
     assert fetch_choice(cluster, SnapshotChoice(store="offsite"), tmp_path / "two").name == old
     with open_cluster_stores(cluster, "local") as local_only:
-        assert len(read_repository(cluster, local_only, TRUSTED).catalogs) == (with_key and exists), (
+        assert len(Repository(cluster, local_only).read(TRUSTED).catalogs) == (with_key and exists), (
             "where backups are taken, it may be new"
         )
 

@@ -13,13 +13,13 @@ import pyrage
 import pytest
 
 from tasks.base.config.cluster import Cluster
+from tasks.base.copy_id import new_snapshot_id
 from tasks.data.copies.restore_source import SnapshotChoice
 from tasks.data.snapshots.capture.segment_backlog import prepare_segment_backlog_dir
 from tasks.data.snapshots.download.fetch import prefetch_segments
 from tasks.data.snapshots.format.age_keys import EncryptionKeys
-from tasks.data.snapshots.format.manifest import new_snapshot_id
 from tasks.data.snapshots.format.signing import format_public_key
-from tasks.data.snapshots.repository.pending_changes import upload_pending_changes
+from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.segments.files import SEGMENT_KEY_PREFIX, encode_segment
 from tasks.data.snapshots.segments.packing import pack_and_verify_segments
 from tasks.data.snapshots.stores.directory import DirectoryStore
@@ -84,7 +84,8 @@ def test_changes_that_wait_on_this_machine_are_restored_without_being_uploaded(
     assert fetch_choice(cluster, SnapshotChoice(), tmp_path / "one").name == f"{base}@30"
     assert stores[0].head(key) is None
 
-    upload_pending_changes(cluster)
+    with Repository.connect(cluster) as repository:
+        assert not repository.upload_backlog()
     assert (stores[0].get(key), backlog_file.exists()) == (content, False)
 
 

@@ -6,10 +6,11 @@ from typing import Any
 
 import pytest
 
+from tasks.base.copy_id import new_snapshot_id
 from tasks.data.copies.latest import find_skipped_newer_snapshots, find_snapshot
 from tasks.data.snapshots.capture.member import SnapshotCapture, build_source_facts
 from tasks.data.snapshots.capture.upload import BackupRequest, UploadTarget, store_snapshot
-from tasks.data.snapshots.format.manifest import manifest_key, new_snapshot_id
+from tasks.data.snapshots.format.manifest import manifest_key
 from tasks.data.snapshots.format.marks import Pin, Unpin, VerifiedContents, make_verification_mark, write_mark
 from tasks.data.snapshots.format.signing import format_public_key
 from tasks.data.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES

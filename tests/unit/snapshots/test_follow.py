@@ -5,10 +5,11 @@ from typing import Any, cast
 
 import pytest
 
-from tasks.data.snapshots.capture.change_watcher import ChangeWatcher, ClockJumped, HistoryReplaced
+from tasks.data.snapshots.capture.change_watcher import ChangeWatcher, ClockJumped
 from tasks.data.snapshots.segments.files import merge_segments
 from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.etcd.members import AuthStatus
+from tasks.machines.etcd.watch import HistoryReplaced
 from tests.support.snapshots.scripted_member import ScriptedMember
 
 

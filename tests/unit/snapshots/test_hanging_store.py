@@ -12,12 +12,12 @@ from unittest.mock import Mock
 
 import pytest
 
+from tasks.base.copy_id import new_snapshot_id
 from tasks.data.copies.latest import find_snapshot
 from tasks.data.snapshots.capture import fanout, pipeline
 from tasks.data.snapshots.capture.member import SnapshotCapture
 from tasks.data.snapshots.capture.upload import BackupRequest, UploadTarget, store_snapshot
-from tasks.data.snapshots.format.manifest import new_snapshot_id
-from tasks.data.snapshots.repository import read_repository
+from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.stores import directory
 from tasks.data.snapshots.stores.directory import DirectoryBackend, DirectoryStore, DirectoryUpload
 from tasks.errors import StoreError, StoreUnavailable
@@ -100,7 +100,7 @@ def test_the_catalogs_of_the_other_stores_are_read(stores: Stores) -> None:
     for store in stores.all.values():
         add_stored_snapshot(store, NOW)
     stores.responds.clear()
-    repository = read_repository(specs.make_cluster(), stores.all, TRUSTED)
+    repository = Repository(specs.make_cluster(), stores.all).read(TRUSTED)
     assert [catalog.store for catalog in repository.catalogs] == ["offsite"]
     assert "does not respond" in repository.failed["nfs"].message
     assert repository.unavailable_store_error
@@ -113,7 +113,7 @@ def test_the_catalogs_of_the_other_stores_are_read(stores: Stores) -> None:
     assert time.monotonic() - started < TIMEOUT_SECONDS, "later calls do not wait again"
     stores.responds.set()
     wait_until(
-        "both respond", lambda: len(read_repository(specs.make_cluster(), stores.all, TRUSTED).catalogs) == 2, 60
+        "both respond", lambda: len(Repository(specs.make_cluster(), stores.all).read(TRUSTED).catalogs) == 2, 60
     )
 
 

@@ -4,15 +4,8 @@ from typing import Any
 
 import pytest
 
-from tasks.data.snapshots.format.manifest import (
-    Manifest,
-    is_snapshot_id,
-    manifest_from_json,
-    manifest_key,
-    manifest_to_json,
-    new_snapshot_id,
-    snapshot_data_key,
-)
+from tasks.base.copy_id import is_snapshot_id, new_snapshot_id
+from tasks.data.snapshots.format.manifest import Manifest, manifest_from_json, manifest_key, snapshot_data_key
 from tasks.errors import ManifestError
 from tests.support.snapshots.samples import ID, sample_manifest
 
@@ -33,11 +26,11 @@ IMPORTED = sample_manifest(
 
 @pytest.mark.parametrize("manifest", [sample_manifest(), IMPORTED])
 def test_a_manifest_survives_a_round_trip_through_json(manifest: Manifest) -> None:
-    assert manifest_from_json(json.loads(json.dumps(manifest_to_json(manifest)))) == manifest
+    assert manifest_from_json(json.loads(json.dumps(manifest.to_json()))) == manifest
 
 
 def test_keys_of_a_newer_version_are_ignored() -> None:
-    data = {**manifest_to_json(sample_manifest()), "colour": "green"}
+    data = {**sample_manifest().to_json(), "colour": "green"}
     data["members"][0]["zone"] = "b"
     assert manifest_from_json(data) == sample_manifest()
 
@@ -62,11 +55,11 @@ def test_keys_of_a_newer_version_are_ignored() -> None:
 )
 def test_an_invalid_field_is_named_in_the_error(changes: dict[str, Any], message: str) -> None:
     with pytest.raises(ManifestError, match=message):
-        manifest_from_json({**manifest_to_json(sample_manifest()), **changes})
+        manifest_from_json({**sample_manifest().to_json(), **changes})
 
 
 def test_every_key_is_needed_but_those_with_a_default() -> None:
-    document = manifest_to_json(sample_manifest())
+    document = sample_manifest().to_json()
     defaults = {"requested_by", "reason", "notes", "written", "bundle_sha256", "timeline", "alarm", "for_changes"}
     defaults |= {"keys", "origin_cluster_id", "superseded_by", "is_confirmed", "has_kubernetes_keys"}
     defaults |= {"kubernetes_versions", "bundled_ca", "is_comparable", "auth", "witness_lease"}

@@ -20,7 +20,7 @@ from tasks.data.snapshots.bundle.search import find_recovery_bundle
 from tasks.data.snapshots.format.age_keys import EncryptionKeys
 from tasks.data.snapshots.format.manifest import Manifest
 from tasks.data.snapshots.format.signing import format_public_key, sign_object
-from tasks.data.snapshots.repository import read_repository
+from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import InputError, Refused
 from tasks.operations.backup.recovered_cluster_file import BackupLocation, recover_cluster_file
@@ -28,6 +28,7 @@ from tests.support.cli.outputs import invoke
 from tests.support.kubernetes.control_plane import make_control_plane_files
 from tests.support.snapshots.bundles import cluster_with_ca, make_bundle
 from tests.support.snapshots.encryption import IDENTITY, KEYS, OTHER_IDENTITY
+from tests.support.snapshots.repositories import with_age_keys
 from tests.support.snapshots.segments import add_segments, make_changes
 from tests.support.snapshots.store_builder import TRUSTED, UNTRUSTED_KEY, add_stored_snapshot
 
@@ -58,8 +59,8 @@ def store(tmp_path: Path) -> DirectoryStore:
 
 def find_bundle_id(cluster: Cluster, *stores: DirectoryStore, selector: str = "latest") -> str:
     """Return the id of the snapshot whose bundle is opened."""
-    repository = read_repository(cluster, {store.name: store for store in stores}, TRUSTED)
-    return find_recovery_bundle(repository, KEYS, selector)[0].id
+    repository = Repository(cluster, {store.name: store for store in stores}).read(TRUSTED)
+    return find_recovery_bundle(with_age_keys(repository, KEYS), selector)[0].id
 
 
 def add_snapshot_with_bundle(cluster: Cluster, store: DirectoryStore, hours: int = 0, **fields: Any) -> Manifest:
@@ -156,7 +157,9 @@ def test_an_outdated_file_is_recovered_with_a_warning_if_the_bundle_with_the_cur
     add_snapshot_with_bundle(lost_cluster, store, 1, has_outdated_file=True)
     events = list[ProgressEvent]()
     with subscribe_to_progress(events.append):
-        _, bundle = find_recovery_bundle(read_repository(lost_cluster, {store.name: store}, TRUSTED), KEYS, "latest")
+        _, bundle = find_recovery_bundle(
+            with_age_keys(Repository(lost_cluster, {store.name: store}).read(TRUSTED), KEYS), "latest"
+        )
     assert bundle.files["cluster.yaml"] == OLD_CLUSTER_FILE
     cause, advice = (str(event.text) for event in events if event.kind == "warning")
     assert earlier.id in cause
@@ -171,7 +174,7 @@ def test_no_earlier_file_is_recovered_that_has_a_key_which_the_newest_backup_lac
     add_snapshot_with_bundle(lost_cluster, store, 1, encryption="age", recipients=(kept,), has_outdated_file=True)
     events = list[ProgressEvent]()
     with subscribe_to_progress(events.append):
-        find_recovery_bundle(read_repository(lost_cluster, {store.name: store}, TRUSTED), KEYS, "latest")
+        find_recovery_bundle(with_age_keys(Repository(lost_cluster, {store.name: store}).read(TRUSTED), KEYS), "latest")
     (warning,) = (str(event.text) for event in events if event.kind == "warning")
     assert warning.endswith("review it before you use it")
 

@@ -186,10 +186,10 @@ def test_a_snapshot_from_the_future_is_not_followed(store: DirectoryStore) -> No
 def test_a_snapshot_for_other_keys_is_not_followed(store: DirectoryStore) -> None:
     """The previous secret key was lost, so nothing after that snapshot could be restored."""
     add_base_snapshot(store, NOW - MINUTE, 100, encryption="age", recipients=("age1lost",))
-    assert find_resume_point([read_store_catalog(store)], LINEAGE, NOW, encryption_keys=RECIPIENTS) is None
+    assert find_resume_point([read_store_catalog(store)], LINEAGE, NOW, recipients=RECIPIENTS.recipients) is None
     assert find_resume_point([read_store_catalog(store)], LINEAGE, NOW) is None
     add_base_snapshot(store, NOW, 200, encryption="age", recipients=RECIPIENTS.recipients)
-    assert find_resume_point([read_store_catalog(store)], LINEAGE, NOW, encryption_keys=RECIPIENTS)
+    assert find_resume_point([read_store_catalog(store)], LINEAGE, NOW, recipients=RECIPIENTS.recipients)
 
 
 def test_a_restore_without_etcd_flows_starts_a_new_lineage(store: DirectoryStore) -> None:

@@ -113,7 +113,7 @@ def test_no_bundle_of_that_signer_can_be_opened(file: Path, store: DirectoryStor
         (entry,) = repository.catalogs[0].entries
         assert (list_snapshots_with_ca(repository.catalogs, ()), entry.manifest.has_kubernetes_keys) == ([], False)
         with pytest.raises(InputError, match="has no recovery bundle"):
-            find_recovery_bundle(repository, None, "latest")
+            find_recovery_bundle(repository, "latest")
     refusal = invoke(["snapshots", "bundle", str(file), str(file.parent / "found")])
     assert (refusal.exit_code, "--trust-signer" in refusal.output) == (2, False)
 

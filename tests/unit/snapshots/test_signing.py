@@ -14,11 +14,9 @@ from tasks.base.config.load import parse_cluster
 from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
 from tasks.base.run import Run
 from tasks.data.cluster.authority import ensure_ca_for_plan
-from tasks.data.snapshots.format.manifest import manifest_to_json
 from tasks.data.snapshots.format.signing import (
     SIGNING_KEY_FILE,
     SigningKey,
-    check_signing_secret,
     ensure_signing_key,
     format_public_key,
     load_trusted_public_keys,
@@ -26,6 +24,7 @@ from tasks.data.snapshots.format.signing import (
     sign_object,
     verify_signed_object,
 )
+from tasks.data.snapshots.keyring import Keyring
 from tasks.errors import InputError, ManifestError, PkiError
 from tasks.machines.pki.certificates import private_key_to_pem
 from tasks.machines.plans.model import AuthorityChange, make_plan
@@ -34,7 +33,7 @@ from tests.support.snapshots.store_builder import KEY, TRUSTED
 
 OTHER_KEY = SigningKey(Ed25519PrivateKey.from_private_bytes(bytes(32)))
 NAME = "manifests/20261124T143000Z-6f3a9c1e.json"
-SIGNED = sign_json(NAME, manifest_to_json(sample_manifest()), KEY)
+SIGNED = sign_json(NAME, sample_manifest().to_json(), KEY)
 
 
 def is_trusted(data: bytes, name: str = NAME, trusted: str | None = TRUSTED) -> bool:
@@ -85,7 +84,7 @@ def test_another_name_is_refused() -> None:
 
 
 def test_a_forger_is_never_trusted_and_only_the_start_of_the_key_is_shown() -> None:
-    forged = sign_json(NAME, manifest_to_json(sample_manifest(reason="forged")), OTHER_KEY)
+    forged = sign_json(NAME, sample_manifest(reason="forged").to_json(), OTHER_KEY)
     for trusted in (TRUSTED, None):
         start = format_public_key(OTHER_KEY)[:30]
         with pytest.raises(ManifestError, match=re.escape(f"signed by {start}, which is not trusted")) as excinfo:
@@ -136,7 +135,7 @@ def test_a_key_by_reference_is_used(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     monkeypatch.delenv("SIGNING")
     assert load_trusted_public_keys(cluster) is None
     with pytest.raises(InputError, match="is not set"):
-        check_signing_secret(cluster)
+        Keyring(cluster).check_can_upload(is_regular=True)
     assert format_public_key(ensure_signing_key(cluster)) != TRUSTED, "a colleague without the secret can restore"
 
 

@@ -19,6 +19,7 @@ from tasks.machines.etcd.connect import (
     MemberAddress,
     MemberResponse,
     connect_to_members,
+    get_capture_method,
     list_member_endpoints,
     select_reachable_members,
 )
@@ -125,7 +126,7 @@ def test_an_isolated_member_is_not_read_while_the_others_serve(elsewhere: str | 
         return MemberResponse(address, statuses[address.name])
 
     sources = select_reachable_members(cluster, list_member_endpoints(cluster), query)
-    assert member.get_capture_method(sources.best_address) == method
+    assert get_capture_method(sources.best_address) == method
     assert sources.choices[0].name == ("b" if method == "host" else "c")
 
 
@@ -152,7 +153,7 @@ def test_a_member_that_has_a_leader_again_is_streamed() -> None:
         return MemberResponse(address, member_status(address.name, 100, leader_id=leader_id))
 
     sources = select_reachable_members(cluster, list_member_endpoints(cluster), query)
-    assert member.get_capture_method(sources.best_address) == "stream"
+    assert get_capture_method(sources.best_address) == "stream"
     assert [choice.name for choice in sources.choices] == ["c", "b"]
 
 
@@ -167,7 +168,7 @@ def test_a_slow_member_is_waited_for_unless_the_others_serve_together(leader_ids
 
     sources = select_reachable_members(cluster, list_member_endpoints(cluster), query, waits_for_minority=False)
     assert {choice.name for choice in sources.choices} == {"a", "c"}
-    assert member.get_capture_method(sources.best_address) == "stream"
+    assert get_capture_method(sources.best_address) == "stream"
 
 
 def test_each_rank_has_its_reason() -> None:

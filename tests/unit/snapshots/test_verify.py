@@ -19,7 +19,7 @@ from tasks.data.snapshots.format.age_keys import DecryptionKeys
 from tasks.data.snapshots.format.manifest import Manifest, manifest_key
 from tasks.data.snapshots.format.marks import VerifiedContents
 from tasks.data.snapshots.format.signing import SIGNING_KEY_FILE
-from tasks.data.snapshots.repository import read_repository
+from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.data.snapshots.verify.drill_steps import Drill, record_drill
 from tasks.data.snapshots.verify.integrity import VerificationResult, record_verification, verify_snapshot_copy
@@ -242,7 +242,7 @@ def test_copying_again_repairs_a_copy_that_a_drill_found_damaged(
     key_file.write_bytes(private_key_to_pem(KEY.private, None))
     entry = replace(only_snapshot(offsite), recovery_target=RecoveryTarget(1005))
     outcome = run_drill(Drill(make_repository(offsite, release=release), entry))
-    assert record_drill(read_repository(cluster, {"offsite": offsite}, TRUSTED), entry, outcome)
+    assert record_drill(Repository(cluster, {"offsite": offsite}).read(TRUSTED), entry, outcome)
     assert "modified" in only_snapshot(offsite).invalid_reason
     assert not copy_only_snapshot(store, offsite, at=datetime.now(UTC)).there_before
     assert only_snapshot(offsite).invalid_reason == ""
@@ -313,7 +313,7 @@ def test_a_drill_of_a_point_in_time_that_needs_an_old_key_uses_the_newest_state(
     encryption = {"recipients": (str(identity.to_public()),), "identity": SecretRef("env", "NEW_IDENTITY")}
     cluster = replace(sample_cluster(tmp_path / "state", encryption=encryption), release=release)
     with subscribe_to_progress(events.append), pytest.raises(DecryptionError):
-        drill_selected_state(read_repository(cluster, {"local": store}, TRUSTED), "random")
+        drill_selected_state(Repository(cluster, {"local": store}).read(TRUSTED), "random")
     first, second = (event.text for event in events if str(event.text).startswith("restoring "))
     assert str(first).startswith(f"restoring {old}, the state at ")
     assert str(second).startswith(f"restoring {new} from local")

@@ -30,12 +30,13 @@ from tasks.base.config.setting_history import (
     list_key_uses,
 )
 from tasks.base.config.shared_settings import PRESENT, compute_digest, name_item
+from tasks.base.copy_id import parse_snapshot_id_time
 from tasks.base.messages import Command, Message
 from tasks.base.overrides import Override
 from tasks.data.snapshots.backup_age import is_future_dated
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry, read_catalog
 from tasks.data.snapshots.format.age_keys import load_recipients
-from tasks.data.snapshots.format.manifest import IMPORTED_KINDS, Manifest, manifest_key, parse_snapshot_id_time
+from tasks.data.snapshots.format.manifest import IMPORTED_KINDS, Manifest, manifest_key
 from tasks.data.snapshots.format.signing import (
     format_public_key,
     load_signing_key,

@@ -24,13 +24,11 @@ snapshot's manifest, its UUID: clients that trusted it still do.
 import hashlib
 import io
 import json
-import os
 import tarfile
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -45,12 +43,10 @@ from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
 from tasks.data.snapshots.format.codec import SnapshotCodec, compress_and_encrypt, decrypt_and_decompress
 from tasks.data.snapshots.format.versions import check_object_format
-from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.confirmation import read_confirmed
 from tasks.errors import (
     EtcdFlowsError,
-    InputError,
     ManifestError,
     Refused,
     SnapshotError,
@@ -83,6 +79,11 @@ class RecoveryBundle:
     def has_kubernetes_keys(self) -> bool:
         """Whether it has the files of a control plane."""
         return any(name.startswith("kubernetes/") for name in self.files)
+
+    @property
+    def client_certificate(self) -> dict[str, str]:
+        """The names of its files for ``client_certificate``, by their keys; empty if it has none."""
+        return CLIENT_CERTIFICATE_FILES if CLIENT_CERTIFICATE_FILES["key"] in self.files else {}
 
 
 def recovery_bundle_key(snapshot_id: str) -> str:
@@ -294,9 +295,6 @@ What is NOT in this bundle and must come from elsewhere:
 # --- recover ----------------------------------------------------------------------------------------------------------
 
 
-RECOVERED_STATE_DIR = "state"
-
-
 def read_intact_bundle(entry: CatalogEntry, store: SnapshotStore) -> bytes:
     """Read a snapshot's bundle, still encrypted, and compare it with the signed manifest.
 
@@ -313,25 +311,8 @@ def read_intact_bundle(entry: CatalogEntry, store: SnapshotStore) -> bytes:
     return data
 
 
-def describe_bundle_damage(entry: CatalogEntry, store: SnapshotStore) -> str:
-    """Read a snapshot's bundle, and say why it can't be used; empty if it is intact, or if none was stored.
-
-    Raises:
-        StoreUnavailable: The store does not respond.
-    """
-    if not entry.manifest.has_bundle:
-        return ""
-    try:
-        read_intact_bundle(entry, store)
-    except StoreUnavailable:
-        raise
-    except (ManifestError, StoreError) as error:
-        return str(error.message)
-    return ""
-
-
 def open_intact_bundle(
-    repository: Repository, keys: DecryptionKeys | None, entries: Sequence[CatalogEntry]
+    stores: Mapping[str, SnapshotStore], keys: DecryptionKeys | None, entries: Sequence[CatalogEntry]
 ) -> tuple[CatalogEntry, RecoveryBundle]:
     """Open the first of these snapshots' bundles that can be opened, and warn of those before it.
 
@@ -347,7 +328,7 @@ def open_intact_bundle(
         if entry.store in unavailable_stores:
             continue
         try:
-            data = read_intact_bundle(entry, repository.stores[entry.store])
+            data = read_intact_bundle(entry, stores[entry.store])
             bundle = open_recovery_bundle(data, entry.manifest.bundle_sha256, keys)
         except (SnapshotError, StoreError) as error:
             errors.append(error)
@@ -367,27 +348,3 @@ def _describe_unusable_bundles(entries: Sequence[CatalogEntry]) -> str:
     first, *others = entries
     other_count = f" (and {plural(len(others), 'other')})" if others else ""
     return f"the bundle of {first.id} in {first.store}{other_count} can't be used"
-
-
-def extract_recovery_bundle(bundle: RecoveryBundle, directory: Path, cluster_file: bytes) -> tuple[str, ...]:
-    """Write all files but those of Kubernetes, which a restore reads itself, to a new directory; returns their names.
-
-    Raises:
-        InputError: The directory is not empty.
-        PkiError: The directory can't be written.
-    """
-    if directory.exists() and any(directory.iterdir()):
-        raise InputError(f"{directory} is not empty", remedy="use a new directory")
-    state_dir.ensure_state_dir(directory)
-    state_dir.ensure_state_dir(directory / RECOVERED_STATE_DIR)
-    files = {"cluster.yaml": (cluster_file, 0o600)}
-    for name, content in bundle.files.items():
-        if name in ("ca.crt", "ca.key"):
-            files[f"{RECOVERED_STATE_DIR}/{name}"] = (content, 0o600 if name == "ca.key" else 0o644)
-        elif name == "cluster.yaml":
-            files["cluster.yaml.was"] = (content, 0o600)
-        elif os.sep not in name:
-            files[name] = (content, 0o600)
-    for name, (content, mode) in files.items():
-        state_dir.write_file_atomically(directory / name, content, mode)
-    return tuple(sorted(files))

@@ -12,17 +12,20 @@ from datetime import UTC, datetime
 from tasks.base.messages import Message, Options
 from tasks.base.output.progress import emit
 from tasks.data.snapshots.backup_age import is_future_dated
-from tasks.data.snapshots.bundle.newer_backups import newer_bundle_errors
 from tasks.data.snapshots.bundle.recovery_bundle import (
-    MAX_BUNDLE_BYTES,
     OUTDATED_CLUSTER_FILE,
     RecoveryBundle,
     open_recovery_bundle,
-    recovery_bundle_key,
+    read_intact_bundle,
 )
-from tasks.data.snapshots.catalog import CatalogEntry, find_named_snapshot, no_snapshot_error
-from tasks.data.snapshots.format.age_keys import DecryptionKeys
-from tasks.data.snapshots.format.manifest import IMPORTED_KINDS
+from tasks.data.snapshots.catalog import (
+    Catalog,
+    CatalogEntry,
+    UnusableNewerData,
+    find_named_snapshot,
+    newer_data_errors,
+    no_snapshot_error,
+)
 from tasks.data.snapshots.repository import Repository
 from tasks.errors import EtcdFlowsError, InputError, ManifestError, Refused, StoreError
 
@@ -37,9 +40,7 @@ _UNTRUSTED_BUNDLE_REMEDY = (
 )
 
 
-def find_recovery_bundle(
-    repository: Repository, keys: DecryptionKeys | None, selector: str
-) -> tuple[CatalogEntry, RecoveryBundle]:
+def find_recovery_bundle(repository: Repository, selector: str) -> tuple[CatalogEntry, RecoveryBundle]:
     """Open the bundle of the selected snapshot, from the first store that has an intact copy of it.
 
     Args:
@@ -63,7 +64,7 @@ def find_recovery_bundle(
         selected = _select_newest_backup(repository, entries)
     else:
         selected = find_named_snapshot(repository.catalogs, selector, damaged=True)
-    copy, bundle = _open_bundle(repository, keys, selected, entries)
+    copy, bundle = _open_bundle(repository, selected, entries)
     if "cluster.yaml" in bundle.files or OUTDATED_CLUSTER_FILE not in bundle.files:
         return copy, bundle
     # Its CA and its keys of Kubernetes are still the newest ones.
@@ -73,7 +74,7 @@ def find_recovery_bundle(
     # A file with a further recipient may be the one that encrypts for someone who has left.
     if current and selector == "latest" and set(current.manifest.recipients) <= set(selected.manifest.recipients):
         try:
-            files["cluster.yaml"] = _open_bundle(repository, keys, current, entries)[1].files.get("cluster.yaml", b"")
+            files["cluster.yaml"] = _open_bundle(repository, current, entries)[1].files.get("cluster.yaml", b"")
             emit("warning", f"{outdated}, so the cluster file is that of {current.id}")
         except EtcdFlowsError as error:  # as after the age key was replaced
             emit("warning", Message(f"the cluster file of {current.id} can't be read: ", error.message))
@@ -84,13 +85,13 @@ def find_recovery_bundle(
 
 
 def _open_bundle(
-    repository: Repository, keys: DecryptionKeys | None, selected: CatalogEntry, entries: Sequence[CatalogEntry]
+    repository: Repository, selected: CatalogEntry, entries: Sequence[CatalogEntry]
 ) -> tuple[CatalogEntry, RecoveryBundle]:
     errors = list[EtcdFlowsError]()
     for copy in (entry for entry in entries if entry.id == selected.id and entry.manifest.has_bundle):
         try:
-            data = repository.stores[copy.store].get(recovery_bundle_key(copy.id), MAX_BUNDLE_BYTES)
-            return copy, open_recovery_bundle(data, copy.manifest.bundle_sha256, keys)
+            data = read_intact_bundle(copy, repository.stores[copy.store])
+            return copy, open_recovery_bundle(data, copy.manifest.bundle_sha256, repository.decryption_keys)
         except (StoreError, ManifestError) as error:
             errors.append(error)
     raise _build_unusable_bundle_error(selected, entries, errors)
@@ -101,7 +102,7 @@ def _select_newest_backup(repository: Repository, entries: Sequence[CatalogEntry
     now = datetime.now(UTC)
     # If all are dated in the future, it is this machine's clock that is wrong.
     dated_entries = [entry for entry in entries if not is_future_dated(entry.taken_at, now)] or entries
-    captures = [entry for entry in dated_entries if entry.kind not in IMPORTED_KINDS]
+    captures = [entry for entry in dated_entries if not entry.manifest.is_imported]
     if not captures:
         raise no_snapshot_error(repository.catalogs)
     # The bundle of a safety snapshot lacks the files of Kubernetes.
@@ -146,3 +147,21 @@ def _build_unusable_bundle_error(
         ).caused_by(*errors)
     remedy = Message("try another store; to recover the older files: ", Options("--snapshot", older.id))
     return Refused(problem, state=_OLDER_FILES_STATE, remedy=remedy).caused_by(*errors)
+
+
+def newer_bundle_errors(catalogs: Sequence[Catalog], newest: CatalogEntry) -> list[UnusableNewerData]:
+    """Like :func:`newer_data_errors`, for the signs of a backup with a newer cluster file and CA."""
+    now, errors = datetime.now(UTC), newer_data_errors(catalogs, newest)
+    # If all are dated in the future, it is this machine's clock that is wrong.
+    is_clock_plausible = not is_future_dated(newest.taken_at, now)
+    usable_ids = {entry.id for catalog in catalogs for entry in catalog.entries}
+    for catalog in catalogs:
+        for entry in catalog.deleted:
+            if entry.id not in usable_ids and entry.taken_at > newest.taken_at:
+                text = f"{entry.id} in {catalog.store} is newer than {newest.id}, but was deleted or damaged"
+                errors.append(UnusableNewerData(text, remedy="with a cluster file, `snapshots undelete` recovers it"))
+        for entry in catalog.entries:
+            if is_clock_plausible and is_future_dated(entry.taken_at, now):
+                text = f"{entry.id} in {catalog.store} may be newer than {newest.id}: it is dated in the future"
+                errors.append(UnusableNewerData(text, remedy="find out when it was taken"))
+    return errors

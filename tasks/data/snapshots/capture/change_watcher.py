@@ -4,6 +4,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 
+from tasks.base.config.recovery_target import FALLBACK_LEASE_TTL_SECONDS
 from tasks.base.messages import Command, Message
 from tasks.base.output.units import format_duration
 from tasks.data.snapshots.capture.revision_times import RevisionSample, RevisionSampler, date_revisions
@@ -11,24 +12,15 @@ from tasks.data.snapshots.database.bolt_file import BoltItem
 from tasks.data.snapshots.database.contents import REVISION_KEY_STRUCT
 from tasks.data.snapshots.segments.chains import SEGMENT_TIME_SLACK_SECONDS
 from tasks.data.snapshots.segments.files import SegmentContents, describe_revision_gap, merge_periods
-from tasks.data.snapshots.segments.rebuild import FALLBACK_LEASE_TTL_SECONDS
-from tasks.errors import EtcdFlowsError, HostError
+from tasks.errors import EtcdFlowsError
 from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.etcd.errors import is_auth_error
 from tasks.machines.etcd.members import REFUSING_AUTH, AuthStatus
-from tasks.machines.etcd.watch import KeyChange
+from tasks.machines.etcd.watch import HistoryReplaced, KeyChange, RestoredExternally
 
 
 def _new_snapshot_remedy() -> Message:
     return Message("take a snapshot: ", Command("snapshot-backup"))
-
-
-class HistoryReplaced(HostError):
-    """The cluster's history differs from the stored one."""
-
-
-class RestoredExternally(HistoryReplaced):
-    """The members no longer have the stored data: they were restored by hand, or their virtual machines rolled back."""
 
 
 class ClockJumped(EtcdFlowsError):

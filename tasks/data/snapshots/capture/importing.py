@@ -15,12 +15,12 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
+from tasks.base.copy_id import new_snapshot_id
 from tasks.data.snapshots.capture.member import SnapshotCapture, SnapshotSourceFacts
 from tasks.data.snapshots.capture.upload import BackupRequest, StoredSnapshot, UploadTarget, store_snapshot
 from tasks.data.snapshots.database.bolt_file import BoltFile
 from tasks.data.snapshots.database.contents import describe_salvage, read_salvage_mark
 from tasks.data.snapshots.database.file import Database, read_file_pieces
-from tasks.data.snapshots.format.manifest import new_snapshot_id
 from tasks.data.snapshots.format.marks import make_verification_mark, write_mark
 from tasks.data.snapshots.verify.temporary_member import SnapshotInspection
 from tasks.errors import StoreError

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
 
-from tasks.base.config.cluster import Cluster, Host
+from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.progress import ProgressMeter, emit
 from tasks.base.output.units import format_size
@@ -19,7 +19,13 @@ from tasks.data.snapshots.capture.pipeline import incomplete_snapshot_error
 from tasks.data.snapshots.database.contents import DatabaseDigest, SnapshotHasher
 from tasks.data.snapshots.format.manifest import CORRUPT_ALARM_NOTE, ManifestMember
 from tasks.errors import AccessDenied, EtcdFlowsError, SnapshotError
-from tasks.machines.etcd.connect import MemberAddress, connect_member, find_host_behind_slow_link
+from tasks.machines.etcd.connect import (
+    CaptureMethod,
+    MemberAddress,
+    connect_member,
+    find_host_behind_slow_link,
+    get_capture_method,
+)
 from tasks.machines.etcd.connection import MemberConnection, MemberSnapshot
 from tasks.machines.etcd.errors import BehindProxy
 from tasks.machines.etcd.members import (
@@ -32,8 +38,6 @@ from tasks.machines.etcd.members import (
     may_hash_all_data,
     parse_alarms,
 )
-
-CaptureMethod = Literal["stream", "host"]
 
 #: Requests through a proxy; even if it chooses at random, it leaves out one of five members once in a thousand times.
 _PROXY_SAMPLES = 40
@@ -299,11 +303,6 @@ class MemberSnapshotCapture(SnapshotCapture):
         except EtcdFlowsError as error:
             self._notes.append(f"the member did not report its hash: {error.message!s}")
             return None
-
-
-def get_capture_method(address: MemberAddress) -> CaptureMethod:
-    """How a snapshot gets here from this address: streamed over gRPC, or saved on the host and copied."""
-    return "host" if isinstance(address, Host) else "stream"
 
 
 @contextlib.contextmanager

@@ -3,7 +3,7 @@
 import math
 import shutil
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from dataclasses import replace
@@ -25,7 +25,15 @@ from tasks.data.snapshots.format.signing import (
     sign_object,
     verify_signed_object,
 )
-from tasks.data.snapshots.segments.files import ChangeSegment, SegmentContents, encode_segment, parse_segment_key
+from tasks.data.snapshots.repository import Repository
+from tasks.data.snapshots.segments.files import (
+    ChangeSegment,
+    SegmentContents,
+    encode_segment,
+    fingerprint_record,
+    parse_segment_key,
+    short_signer_id,
+)
 from tasks.data.snapshots.stores.base import SnapshotStore, unresponsive_store_error
 from tasks.errors import ManifestError, PkiError, StoreError, StoreUnavailable, UploadWithheld
 from tasks.machines.parallel import start_in_daemon_thread
@@ -86,7 +94,7 @@ def upload_segment_backlog(store: SnapshotStore, backlog_dir: Path, time_limit: 
     return True
 
 
-def upload_permitted_backlog(cluster: Cluster, store: SnapshotStore, time_limit: float) -> None:
+def upload_permitted_backlog(cluster: Cluster, store: SnapshotStore, time_limit: float | None = None) -> None:
     """Like :func:`upload_segment_backlog`, under the encryption that the cluster file has now.
 
     Raises:
@@ -97,7 +105,7 @@ def upload_permitted_backlog(cluster: Cluster, store: SnapshotStore, time_limit:
     if list_backlog_files(backlog_dir, store.name):
         check_store_gets_data(cluster, store)
         _encrypt_plain_backlog(cluster, backlog_dir, store.name)
-        upload_segment_backlog(store, backlog_dir, time_limit)
+        upload_segment_backlog(store, backlog_dir, BACKLOG_UPLOAD_SECONDS if time_limit is None else time_limit)
 
 
 def _encrypt_plain_backlog(cluster: Cluster, backlog_dir: Path, store: str) -> None:
@@ -151,12 +159,13 @@ class SegmentWriter:
         self.has_backlog = True
 
     @classmethod
-    def from_cluster(cls, cluster: Cluster, stores: Mapping[str, SnapshotStore], key: SigningKey) -> SegmentWriter:
+    def for_repository(cls, repository: Repository) -> SegmentWriter:
         """Use the encryption that the cluster file sets, and this machine's backlog.
 
         Raises:
             UploadWithheld: No store may get segments that are encrypted like that.
         """
+        cluster, stores, key = repository.cluster, repository.stores, repository.signing_key
         encryption_keys = load_encryption_keys(cluster.snapshots)
         withheld = find_withheld_stores(cluster, stores, STORE_PATIENCE_SECONDS)
         if len(withheld) == len(stores):
@@ -165,6 +174,12 @@ class SegmentWriter:
         for name in stores.keys() - withheld:
             _encrypt_plain_backlog(cluster, backlog_dir, name)
         return cls(stores, encryption_keys, key, backlog_dir, withheld)
+
+    def make_record_matcher(self, fingerprint: str, signer: str) -> Callable[[bytes], bool] | None:
+        """Return what recognizes the last record of a segment; None if that has no fingerprint, or another signer."""
+        if not fingerprint or signer not in ("", short_signer_id(format_public_key(self._key))):
+            return None
+        return lambda record: fingerprint_record(record, self._key) == fingerprint
 
     def write(self, changes: SegmentContents) -> dict[str, StoreError]:
         """Store a segment, after those that are waiting.

@@ -1,8 +1,6 @@
 """Taking a snapshot as one task of another flow, for example before a restore replaces the data."""
 
-from dataclasses import replace
 from datetime import UTC, datetime
-from functools import partial
 from pathlib import Path
 
 from tasks.base.config.cluster import Cluster
@@ -10,12 +8,7 @@ from tasks.base.copy_id import CopyId
 from tasks.base.output.progress import report_phase
 from tasks.base.run import task
 from tasks.data.snapshots.capture.member import open_snapshot_capture
-from tasks.data.snapshots.capture.upload import (
-    CompletedBackup,
-    StoredSnapshot,
-    build_backup_request,
-    capture_to_stores,
-)
+from tasks.data.snapshots.capture.upload import BackupRequest, CompletedBackup, StoredSnapshot, capture_to_stores
 from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.format.manifest import SnapshotKind
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
@@ -54,12 +47,13 @@ def take_snapshot(
         if lock:
             lock.release()
 
-    request = build_backup_request(cluster, timeline, kind, reason)
-    request = replace(request, for_changes=for_changes, superseded_by=superseded_by)
+    request = BackupRequest(
+        cluster, timeline, kind, reason=reason, for_changes=for_changes, superseded_by=superseded_by
+    )
     with open_cluster_stores(cluster) as stores:
         sources = find_reachable_members(cluster)
         with report_phase(f"take a snapshot and write it to {', '.join(stores)}"):
-            return capture_to_stores(request, stores, sources, partial(open_snapshot_capture, cluster), release_lock)
+            return capture_to_stores(request, stores, sources, release_lock)
 
 
 @task("take-snapshot")

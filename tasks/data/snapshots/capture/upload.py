@@ -16,6 +16,7 @@ from importlib.metadata import version as installed_version
 from typing import NamedTuple
 
 from tasks.base.config.cluster import Cluster
+from tasks.base.copy_id import new_snapshot_id
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.progress import emit, report_if_slow
 from tasks.base.run import current_run
@@ -24,25 +25,14 @@ from tasks.data.snapshots.bundle.recovery_bundle import make_recovery_bundle, re
 from tasks.data.snapshots.capture.control_plane import ControlPlaneBackup, read_control_plane_backup
 from tasks.data.snapshots.capture.fanout import DeferredUpload, all_stores_failed_error
 from tasks.data.snapshots.capture.history_writer import HistoryWriter
-from tasks.data.snapshots.capture.member import SnapshotCapture, SnapshotSourceFacts
+from tasks.data.snapshots.capture.member import SnapshotCapture, SnapshotSourceFacts, open_snapshot_capture
 from tasks.data.snapshots.capture.pipeline import TransferStats, UploadProgress, stream_snapshot_to_stores
 from tasks.data.snapshots.capture.progress import BackupProgressReporter
-from tasks.data.snapshots.capture.withheld_uploads import (
-    check_any_store_gets_data,
-    load_upload_keys,
-)
+from tasks.data.snapshots.capture.withheld_uploads import check_any_store_gets_data, load_upload_keys
 from tasks.data.snapshots.capture.witness_records import MAX_WITNESSES, WitnessRecorder, read_witness_records
 from tasks.data.snapshots.format.age_keys import EncryptionKeys
 from tasks.data.snapshots.format.codec import SnapshotCodec, choose_compression
-from tasks.data.snapshots.format.manifest import (
-    IMPORTED_KINDS,
-    Manifest,
-    SnapshotKind,
-    manifest_key,
-    manifest_to_json,
-    new_snapshot_id,
-    snapshot_data_key,
-)
+from tasks.data.snapshots.format.manifest import IMPORTED_KINDS, Manifest, SnapshotKind, manifest_key, snapshot_data_key
 from tasks.data.snapshots.format.signing import (
     SigningKey,
     ensure_signing_key,
@@ -69,7 +59,7 @@ class BackupRequest:
     cluster: Cluster
     timeline: Timeline | None  # the timeline of the members; None if no host could report it
     kind: SnapshotKind
-    run_id: str
+    run_id: str = field(default_factory=lambda: current_run().id)
     requested_by: str = ""
     reason: str = ""
     for_changes: bool = False  # see Manifest, as for the next ones
@@ -259,7 +249,7 @@ def sign_manifest(manifest: Manifest, signing_key: SigningKey) -> bytes:
         InputError: The catalog would ignore it.
     """
     key = manifest_key(manifest.id)
-    document = sign_json(key, manifest_to_json(manifest), signing_key)
+    document = sign_json(key, manifest.to_json(), signing_key)
     try:
         parse_manifest(key, document, format_public_key(signing_key), manifest.cluster)
     except ManifestError as error:
@@ -424,18 +414,10 @@ def _all_members_failed_error(sources: ReachableMembers, last_error: EtcdFlowsEr
     ).caused_by(last_error)
 
 
-def build_backup_request(
-    cluster: Cluster, timeline: Timeline | None, kind: SnapshotKind, reason: str, requested_by: str = ""
-) -> BackupRequest:
-    """The backup request of this run."""
-    return BackupRequest(cluster, timeline, kind, current_run().id, requested_by, reason)
-
-
 def capture_to_stores(
     request: BackupRequest,
     stores: Mapping[str, SnapshotStore],
     sources: ReachableMembers,
-    open_capture: CaptureOpener,
     on_stored: Callable[[StoredSnapshot], None],
 ) -> CompletedBackup:
     """Take a snapshot, write it to all stores, and report the progress.
@@ -460,7 +442,7 @@ def capture_to_stores(
             warnings[store.name] = warning
 
     target.before_upload = warn_if_emptied
-    backup = take_and_store_snapshot(request, target, sources, open_capture)
+    backup = take_and_store_snapshot(request, target, sources, partial(open_snapshot_capture, cluster))
     progress.done()
     store_names = ", ".join(backup.manifests)
     emit("done", f"snapshot {backup.manifest.id} is in {store_names}", seconds=backup.transferred.seconds)

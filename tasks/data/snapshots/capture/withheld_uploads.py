@@ -7,7 +7,6 @@ read and still gets marks, and its retention pauses.
 from collections.abc import Collection, Iterable, Mapping
 
 from tasks.base.config.cluster import Cluster
-from tasks.base.config.encryption import ENCRYPTION_CHOICE_REMEDY
 from tasks.base.config.setting_history import PLAIN_DATA, SettingHistory
 from tasks.base.config.snapshots import SnapshotSettings
 from tasks.base.messages import Command, Message
@@ -28,17 +27,6 @@ from tasks.errors import InputError, StoreError, UploadWithheld
 _PATIENCE_SECONDS = 10.0
 
 
-def list_encryption_choice_errors(settings: SnapshotSettings) -> dict[str, UploadWithheld]:
-    """Return the errors of the stores that wait for a choice of encryption, by name. Pure."""
-    return {
-        name: UploadWithheld(
-            f"store {name} gets no new backups, since the cluster file does not say whether to encrypt them",
-            remedy=ENCRYPTION_CHOICE_REMEDY,
-        )
-        for name in settings.stores_without_encryption_choice
-    }
-
-
 def check_any_store_gets_data(settings: SnapshotSettings) -> None:
     """Check what is known without a request: that the keys are clear, and not all stores wait for a choice.
 
@@ -47,7 +35,7 @@ def check_any_store_gets_data(settings: SnapshotSettings) -> None:
         InputError: The identity is invalid.
     """
     load_recipients(settings)
-    errors = list_encryption_choice_errors(settings)
+    errors = settings.encryption_choice_errors
     if errors and len(errors) == len(settings.stores):
         raise UploadWithheld("").caused_by(*errors.values())
 
@@ -90,7 +78,7 @@ def read_history_for_upload(
         UploadWithheld: The store waits for a choice of encryption.
         StoreUnavailable: It does not respond.
     """
-    if error := list_encryption_choice_errors(cluster.snapshots).get(store.name):
+    if error := cluster.snapshots.encryption_choice_errors.get(store.name):
         raise error
     try:
         return read_store_history(cluster, store, only_for_keys=only_for_keys)
@@ -128,7 +116,7 @@ def list_withheld_stores(cluster: Cluster, catalogs: Iterable[Catalog]) -> dict[
         return {store.name: error for store in settings.stores}
     except InputError:  # the check of the keys reports an invalid identity
         return {}
-    errors = list_encryption_choice_errors(settings)
+    errors = settings.encryption_choice_errors
     for catalog in catalogs:
         retired_keys = list_retired_keys(judge_by_catalogs(cluster, [catalog]), recipients)
         if retired_keys and catalog.store not in errors:

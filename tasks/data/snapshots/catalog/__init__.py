@@ -4,12 +4,7 @@ Other code imports only the names below; ``make lint`` checks that. A ``Reposito
 has a :class:`Catalog` for each store, and a :class:`CatalogEntry` for each snapshot in it.
 """
 
-from tasks.data.snapshots.catalog.deleted import (
-    describe_lost_snapshots,
-    find_deleted_changes,
-    find_recoverable_snapshots,
-    lost_snapshots_remedy,
-)
+from tasks.data.snapshots.catalog.deleted import find_deleted_changes, find_recoverable_snapshots
 from tasks.data.snapshots.catalog.find import (
     check_nothing_newer_deleted,
     check_snapshot_listed,
@@ -21,10 +16,9 @@ from tasks.data.snapshots.catalog.missing_keys import list_copies_without_key_ev
 from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry, CatalogState, IgnoredManifest
 from tasks.data.snapshots.catalog.newer_data import UnusableNewerData, newer_data_errors
 from tasks.data.snapshots.catalog.recovery_target import extend_entry_to_last_change
-from tasks.data.snapshots.catalog.status import DAMAGE_KINDS, StoredMark
+from tasks.data.snapshots.catalog.status import StoredMark
 
 __all__ = [
-    "DAMAGE_KINDS",
     "Catalog",
     "CatalogEntry",
     "CatalogState",
@@ -33,13 +27,11 @@ __all__ = [
     "UnusableNewerData",
     "check_nothing_newer_deleted",
     "check_snapshot_listed",
-    "describe_lost_snapshots",
     "extend_entry_to_last_change",
     "find_deleted_changes",
     "find_named_snapshot",
     "find_recoverable_snapshots",
     "list_copies_without_key_evidence",
-    "lost_snapshots_remedy",
     "newer_data_errors",
     "no_snapshot_error",
     "note_missing_keys",

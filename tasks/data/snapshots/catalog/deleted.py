@@ -2,15 +2,11 @@
 
 from collections.abc import Iterable
 
-from tasks.base.config.recovery_target import RecoveryTarget
-from tasks.base.messages import Command, Message, Wording
-from tasks.base.output.units import plural
 from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.data.snapshots.catalog.recovery_target import extend_entry_to_last_change
 from tasks.data.snapshots.segments.files import SEGMENT_KEY_PREFIX, ChangeSegment, parse_segment_listing
 from tasks.data.snapshots.segments.listing import verify_segment_names
 from tasks.data.snapshots.stores.base import ObjectInfo, VersionHistory, collect_listing
-from tasks.data.snapshots.stores.cluster_stores import build_store_copy_command
 from tasks.data.snapshots.stores.manifests import parse_manifest_id
 
 
@@ -91,41 +87,3 @@ def _upload_sort_key(snapshot_id: str, objects: Iterable[ObjectInfo]) -> str:
     Otherwise a snapshot that was removed for that reason would be reported as deleted until then.
     """
     return min([snapshot_id, *(f"{info.modified:%Y%m%dT%H%M%SZ}" for info in objects)])
-
-
-def describe_lost_snapshots(catalog: Catalog) -> Wording:
-    """Describe the snapshots that the store no longer lists; empty if none are known."""
-    if catalog.state == "deleted":
-        if not catalog.deleted:
-            until = RecoveryTarget(time=catalog.deleted_changes[-1].ended)
-            return f"the newest changes, until {until}, were deleted in the store, and can be recovered"
-        count = plural(len(catalog.deleted), "deleted or damaged snapshot")
-        return f"{count} can be recovered (newest: {catalog.deleted[0].id})"
-    if catalog.missing:
-        if is_newest_only_ignored(catalog):
-            return f"the newest snapshot that this machine has seen there can't be used any more: {catalog.missing.id}"
-        subject = "the newest snapshots" if catalog.entries else "all snapshots that were stored there"
-        location = f" (in {catalog.missing.where})" if catalog.missing.where != catalog.where else ""
-        return f"{subject} are missing; the newest was {catalog.missing.id}{location}"
-    if catalog.state == "unknown":
-        return Message("it is unknown whether snapshots were deleted: ", catalog.version_listing_error)
-    return ""
-
-
-def is_newest_only_ignored(catalog: Catalog) -> bool:
-    """Whether the newest snapshot that this machine has seen is still listed; its record may have only the time."""
-    return any(catalog.missing and ignored.id.startswith(catalog.missing.id) for ignored in catalog.ignored)
-
-
-def lost_snapshots_remedy(catalog: Catalog) -> Wording:
-    """Return the command that recovers the store's deleted snapshots, or other advice if that is not possible."""
-    if catalog.state == "deleted":
-        return Command("snapshots undelete", "--plan")
-    if catalog.missing and catalog.missing.mount:
-        mount_point = catalog.missing.mount
-        return f"if the snapshots are on another disk, mount it at {mount_point}; otherwise find out who removed them"
-    copy_command = build_store_copy_command(catalog.store)
-    copy_advice = Message(copy_command.in_backticks, " copies them from another store, and ") if copy_command else ""
-    return Message(
-        "find out who removed them; ", copy_advice, Command("snapshot-backup").in_backticks, " takes a new one"
-    )

@@ -11,10 +11,9 @@ from tasks.base.config.recovery_target import (
     parse_recovery_target,
 )
 from tasks.base.config.times import parse_past_time
-from tasks.base.copy_id import CopyId
+from tasks.base.copy_id import CopyId, check_name_unambiguous, is_name_of_snapshot, parse_snapshot_id_time
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.units import format_time, plural
-from tasks.data.snapshots.catalog.deleted import describe_lost_snapshots, is_newest_only_ignored, lost_snapshots_remedy
 from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.data.snapshots.catalog.recovery_target import (
     extend_entry_to_last_change,
@@ -22,7 +21,6 @@ from tasks.data.snapshots.catalog.recovery_target import (
     find_snapshot_for_target,
     last_stored_time_before,
 )
-from tasks.data.snapshots.format.manifest import check_name_unambiguous, is_name_of_snapshot, parse_snapshot_id_time
 from tasks.data.snapshots.format.marks import VERIFICATION_LEVELS
 from tasks.errors import InputError, Refused
 
@@ -128,7 +126,7 @@ def check_nothing_newer_deleted(
                 raise Refused(
                     f"a newer snapshot than {newest.id} was deleted or damaged in {catalog.store}: {entry.id}",
                     state="nothing was touched; it can be recovered",
-                    remedy=Message("run `", lost_snapshots_remedy(catalog), "`; to use the older one, give its id"),
+                    remedy=Message("run `", catalog.lost_snapshots_remedy, "`; to use the older one, give its id"),
                 )
         if until is None and catalog.deleted_changes:
             last = catalog.deleted_changes[-1]
@@ -138,7 +136,7 @@ def check_nothing_newer_deleted(
                     f"{catalog.store}",
                     state="nothing was touched; they can be recovered",
                     remedy=Message(
-                        "run `", lost_snapshots_remedy(catalog), "`; to use the snapshot without them, give its id"
+                        "run `", catalog.lost_snapshots_remedy, "`; to use the snapshot without them, give its id"
                     ),
                 )
 
@@ -149,8 +147,8 @@ def _time_sort_key(entry: CatalogEntry) -> tuple[datetime, str]:
 
 def _no_snapshot_remedy(catalogs: Sequence[Catalog], later_backups: Sequence[CatalogEntry]) -> Wording:
     for lost in catalogs:
-        if lost.state == "deleted" or (lost.missing and not is_newest_only_ignored(lost)):
-            return Message(f"{lost.store}: ", describe_lost_snapshots(lost), ". ", lost_snapshots_remedy(lost))
+        if lost.state == "deleted" or (lost.missing and not lost.is_newest_only_ignored):
+            return Message(f"{lost.store}: ", lost.lost_snapshots_text, ". ", lost.lost_snapshots_remedy)
     remedies = [manifest.remedy for catalog in catalogs for manifest in catalog.ignored if manifest.remedy]
     if remedies and not _all_entries(catalogs):
         return remedies[0]
@@ -210,7 +208,7 @@ def _unknown_id_error(catalogs: Sequence[Catalog], name: str) -> InputError:
                 return InputError(
                     f"snapshot {entry.id} was deleted or damaged in {catalog.store}",
                     state="nothing was touched; it can be recovered",
-                    remedy=Message("run `", lost_snapshots_remedy(catalog), "`"),
+                    remedy=Message("run `", catalog.lost_snapshots_remedy, "`"),
                 )
     return InputError(
         f"no snapshot's id starts with {name[:60]!r}, or has that as its last 8 characters, in "

@@ -13,6 +13,7 @@ from functools import lru_cache, partial
 from itertools import chain
 from typing import NamedTuple
 
+from tasks.base.copy_id import is_snapshot_id
 from tasks.base.output.progress import report_if_slow
 from tasks.base.output.units import plural
 from tasks.data.snapshots.catalog.deleted import (
@@ -31,7 +32,7 @@ from tasks.data.snapshots.catalog.status import (
     read_mark,
     select_marks,
 )
-from tasks.data.snapshots.format.manifest import Manifest, is_snapshot_id
+from tasks.data.snapshots.format.manifest import Manifest
 from tasks.data.snapshots.format.marks import Unpin
 from tasks.data.snapshots.format.signing import read_claimed_signer
 from tasks.data.snapshots.format.versions import check_store_version

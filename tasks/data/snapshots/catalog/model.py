@@ -1,7 +1,7 @@
 """The catalog of a store: its snapshots, ignored manifests and stored changes. Read by :mod:`.listing`."""
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import cached_property
@@ -10,7 +10,8 @@ from typing import Literal
 
 from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.copy_id import CopyId
-from tasks.base.messages import Wording
+from tasks.base.messages import Command, Message, Wording
+from tasks.base.output.units import plural
 from tasks.data.snapshots.catalog.status import (
     DAMAGE_KINDS,
     INVALID_KINDS,
@@ -22,10 +23,11 @@ from tasks.data.snapshots.catalog.status import (
 )
 from tasks.data.snapshots.format.manifest import Manifest, SnapshotKind
 from tasks.data.snapshots.format.marks import Mark, Verification, VerificationLevel, list_splits, mark_key_prefix
-from tasks.data.snapshots.segments.chains import SegmentChain, list_chains
-from tasks.data.snapshots.segments.files import ChangeSegment
+from tasks.data.snapshots.segments.chains import SegmentChain, SegmentIndex, list_chains
+from tasks.data.snapshots.segments.files import ChangeSegment, segment_sort_key
 from tasks.data.snapshots.segments.listing import IgnoredSegment
 from tasks.data.snapshots.stores.base import ObjectInfo
+from tasks.data.snapshots.stores.cluster_stores import build_store_copy_command
 from tasks.data.snapshots.stores.last_seen import LastSeenSnapshot
 
 CatalogState = Literal["present", "deleted", "missing", "unknown", "empty"]
@@ -182,6 +184,23 @@ class CatalogEntry:
         """Whether it is a valid scheduled or manual backup of the cluster itself."""
         return not self.invalid_reason and self.kind in ("scheduled", "manual")
 
+    @property
+    def damaged_parts(self) -> list[BackupProblem]:
+        """The damage that leaves the snapshot valid, also if the operator has accepted it."""
+        return self.list_problems(*DAMAGE_KINDS)
+
+    @property
+    def key_count(self) -> int | None:
+        """Its number of keys, from its manifest or from a verification; None if neither has it."""
+        counts = [self.manifest.keys, *(mark.contents.keys for mark in self.list_marks(Verification) if mark.contents)]
+        return next((count for count in counts if count is not None), None)
+
+    @property
+    def warning_ids(self) -> list[str]:
+        """What an acknowledgement ends. Whoever only accepts damage must not end the warning about a missing key."""
+        problems = self.unaccepted_damage or self.list_warnings("missing-key")
+        return [problem.id for problem in (*problems, *self.list_warnings("unverified-mark"))]
+
 
 @dataclass(frozen=True)
 class IgnoredManifest:
@@ -332,3 +351,52 @@ class Catalog:
                 snapshot_id: objects for snapshot_id, objects in self.objects.items() if snapshot_id not in snapshot_ids
             },
         )
+
+    @property
+    def lost_snapshots_text(self) -> Wording:
+        """Which snapshots the store no longer lists; empty if none are known."""
+        if self.state == "deleted":
+            if not self.deleted:
+                until = RecoveryTarget(time=self.deleted_changes[-1].ended)
+                return f"the newest changes, until {until}, were deleted in the store, and can be recovered"
+            count = plural(len(self.deleted), "deleted or damaged snapshot")
+            return f"{count} can be recovered (newest: {self.deleted[0].id})"
+        if self.missing:
+            if self.is_newest_only_ignored:
+                return f"the newest snapshot that this machine has seen there can't be used any more: {self.missing.id}"
+            subject = "the newest snapshots" if self.entries else "all snapshots that were stored there"
+            location = f" (in {self.missing.where})" if self.missing.where != self.where else ""
+            return f"{subject} are missing; the newest was {self.missing.id}{location}"
+        if self.state == "unknown":
+            return Message("it is unknown whether snapshots were deleted: ", self.version_listing_error)
+        return ""
+
+    @property
+    def is_newest_only_ignored(self) -> bool:
+        """Whether the newest snapshot that this machine has seen is still listed; its record may have only the time."""
+        return any(self.missing and ignored.id.startswith(self.missing.id) for ignored in self.ignored)
+
+    @property
+    def lost_snapshots_remedy(self) -> Wording:
+        """The command that recovers the store's deleted snapshots, or other advice if that is not possible."""
+        if self.state == "deleted":
+            return Command("snapshots undelete", "--plan")
+        if self.missing and self.missing.mount:
+            mount = self.missing.mount
+            return f"if the snapshots are on another disk, mount it at {mount}; otherwise find out who removed them"
+        copy_command = build_store_copy_command(self.store)
+        copy_advice = (
+            Message(copy_command.in_backticks, " copies them from another store, and ") if copy_command else ""
+        )
+        return Message(
+            "find out who removed them; ", copy_advice, Command("snapshot-backup").in_backticks, " takes a new one"
+        )
+
+    def with_segments(self, segments: Iterable[ChangeSegment]) -> Catalog:
+        """Return a copy of the catalog that has these segments instead of its own."""
+        return replace(self, segments=SegmentIndex(segments))
+
+    def find_last_segment(self, cluster_id: str) -> ChangeSegment | None:
+        """Return the newest changes of the etcd cluster with this id; None if it has none here."""
+        segments = (segment for segment in self.segments if segment.cluster_id == cluster_id)
+        return max(segments, key=lambda segment: (segment.lineage, segment_sort_key(segment)), default=None)

@@ -9,11 +9,10 @@ from datetime import UTC, datetime, timedelta
 from typing import Self
 
 from tasks.base.config.recovery_target import RecoveryTarget
+from tasks.base.copy_id import parse_snapshot_id_time
 from tasks.base.messages import Command, Message
 from tasks.base.output.units import plural
-from tasks.data.snapshots.catalog.deleted import lost_snapshots_remedy
 from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.data.snapshots.format.manifest import parse_snapshot_id_time
 from tasks.data.snapshots.segments.files import ChangeSegment
 from tasks.data.snapshots.stores.base import MAX_LISTED_OBJECTS
 from tasks.errors import Refused
@@ -108,7 +107,7 @@ def _describe_missing_manifests(
     if lost and lost.id not in usable_ids and _is_after(parse_snapshot_id_time(lost.id).timestamp(), latest):
         yield UnusableNewerData(
             f"{lost.id} is newer than {_name_state(latest)}, but is missing; it was in {lost.where}",
-            remedy=lost_snapshots_remedy(catalog),
+            remedy=catalog.lost_snapshots_remedy,
         )
         return
     for snapshot_id, objects in sorted(catalog.orphans.items(), reverse=True):

@@ -8,15 +8,18 @@ Each store has its own retention: the next prune there removes a copy that no ru
 pins are copied too, and so are the results of comparisons with the cluster.
 """
 
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from datetime import datetime
+from datetime import UTC, datetime
+from functools import partial
 
 from tasks.base.messages import Command, Message
 from tasks.base.output.progress import ProgressMeter, emit
+from tasks.base.output.units import plural, replace_unprintable
 from tasks.data.snapshots.bundle.recovery_bundle import read_intact_bundle, recovery_bundle_key
-from tasks.data.snapshots.catalog import Catalog, CatalogEntry
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry, read_catalog
 from tasks.data.snapshots.download.fetch import StoredBytesStream, VerifyingSnapshotReader
 from tasks.data.snapshots.format.manifest import manifest_from_json, manifest_key
 from tasks.data.snapshots.format.marks import (
@@ -28,10 +31,11 @@ from tasks.data.snapshots.format.marks import (
     write_mark,
 )
 from tasks.data.snapshots.format.signing import SigningKey, verify_signed_json, verify_signed_object
-from tasks.data.snapshots.segments.files import MAX_SEGMENT_BYTES
+from tasks.data.snapshots.repository import Repository
+from tasks.data.snapshots.segments.files import MAX_SEGMENT_BYTES, SEGMENT_KEY_PREFIX
 from tasks.data.snapshots.stores.base import SnapshotStore, collect_listing
 from tasks.data.snapshots.stores.confirmation import read_confirmed
-from tasks.errors import ManifestError, StoreConflict, StoreCorrupt, StoreMissing
+from tasks.errors import ManifestError, StoreConflict, StoreCorrupt, StoreMissing, UploadWithheld
 
 
 @dataclass(frozen=True)
@@ -48,6 +52,60 @@ class CopiedSnapshot:
     def there_before(self) -> bool:
         """Whether the target already had the snapshot."""
         return not self.proof
+
+
+class StoreCopy:
+    """What one store gets from another: the named states, or else all that it lacks. Creating it writes nothing.
+
+    Attributes:
+        left_out: What is not copied, in words.
+
+    Raises:
+        UploadWithheld: The cluster file has no choice of encryption, or a named snapshot is plain and must not be.
+    """
+
+    def __init__(self, repository: Repository, source: str, target: str, named: Sequence[CatalogEntry]) -> None:
+        cluster, catalog = repository.cluster, repository.get_catalog(source)
+        self._source, self._target = repository.stores[source], repository.select([target]).stores[target]
+        self._repository, self._key, self._named = repository, repository.signing_key, named
+        # The target is read directly: the repository treats an empty directory as belonging to another machine.
+        self._target_catalog = read_catalog(self._target, cluster.name, catalog.trusted_keys)
+        if error := cluster.snapshots.encryption_choice_errors.get(target):
+            raise error
+        self._only_encrypted = not cluster.snapshots.accepts_plain_data(target)
+        entries = named or find_snapshots_to_copy(catalog, self._target_catalog)
+        plain_ids = [entry.id for entry in entries if self._only_encrypted and entry.manifest.encryption == "none"]
+        if named and plain_ids:
+            raise UploadWithheld(
+                f"{plain_ids[0]} is not encrypted, and {target} gets only encrypted data",
+                state="nothing was copied",
+                remedy=Message(
+                    "to store it encrypted, use ",
+                    Command("snapshots fetch", plain_ids[0], "plain.db", cluster=cluster).in_backticks,
+                    ", and then: ",
+                    Command("snapshots import", "plain.db", cluster=cluster),
+                ),
+            )
+        self._entries = [entry for entry in entries if entry.id not in plain_ids]
+        self.left_out = [f"{plural(len(plain_ids), 'snapshot')} without encryption"] if plain_ids else []
+        for reason, count in Counter(manifest.reason for manifest in catalog.ignored if not named).items():
+            self.left_out.append(f"{plural(count, 'manifest')} ({replace_unprintable(str(reason))})")
+
+    def copy_changes(self) -> int:
+        """Copy the stored changes that the named states need, or else all; return the number of files."""
+        lineages = sorted({f"{segment.lineage}/" for entry in self._named for segment in entry.segments})
+        copy = partial(copy_signed_objects, self._source, self._target, only_encrypted=self._only_encrypted)
+        folders = [SEGMENT_KEY_PREFIX + lineage for lineage in (lineages if self._named else [""])]
+        return sum(copy(folder, self._target_catalog.trusted_keys) for folder in folders)
+
+    def copy_snapshots(self, pin_reason: str = "") -> Iterator[CopiedSnapshot]:
+        """Copy one snapshot after the other, and pin its copy if there is a reason."""
+        now = partial(datetime.now, UTC)
+        for entry in self._entries:
+            copy = copy_snapshot(entry, self._source, self._target, self._target_catalog, self._key, now)
+            if pin_reason:
+                self._repository.pin(entry, pin_reason, self._target.name)
+            yield copy
 
 
 def find_snapshots_to_copy(source: Catalog, target: Catalog) -> list[CatalogEntry]:

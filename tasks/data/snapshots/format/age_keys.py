@@ -142,20 +142,6 @@ def load_decryption_keys(snapshots: SnapshotSettings) -> DecryptionKeys | None:
     return keys
 
 
-def require_decryption_keys(snapshots: SnapshotSettings) -> DecryptionKeys:
-    """Load the secret keys with which this machine opens backups.
-
-    Raises:
-        InputError: The cluster file refers to none, or they are not available, or invalid.
-    """
-    if keys := load_decryption_keys(snapshots):
-        return keys
-    raise InputError(
-        "snapshots.encryption.identity is not set",
-        remedy="set it, or use a machine that has the age key for whatever opens backups",
-    )
-
-
 def missing_age_key_remedy(recipients: Sequence[str]) -> str:
     """Return the remedy for a snapshot that is encrypted for these public keys, whose secret keys are missing."""
     return (

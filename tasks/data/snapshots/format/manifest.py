@@ -10,23 +10,18 @@ Objects of a cluster in a store (rule: one manifest for each store):
 An id is the UTC time at which the capture started, and a random part, so ids sort by time.
 """
 
-import re
-import secrets
-from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Annotated, Any, Literal
 
 from pydantic import Field
 
-from tasks.base.copy_id import CopyId
-from tasks.errors import InputError, ManifestError
+from tasks.base.copy_id import is_snapshot_id
+from tasks.data.snapshots.format.age_keys import missing_age_key_remedy
+from tasks.errors import ManifestError
 from tasks.machines.etcd.members import AuthStatus, HashKV
 from tasks.machines.hosts.json_records import JsonRecordFormat
 from tasks.machines.timelines.record import Timeline, TimelineNumber
-
-_SNAPSHOT_ID_PATTERN = re.compile(r"\d{8}T\d{6}Z-[0-9a-f]{8}")
 
 #: The note on a snapshot whose data may be damaged: etcd 3.5 does not report which member is affected.
 CORRUPT_ALARM_NOTE = "taken during a CORRUPT alarm, so it may be the damaged copy"
@@ -63,7 +58,7 @@ class Manifest:
     """The signed description of a snapshot in one store.
 
     Args:
-        id: See :func:`new_snapshot_id`.
+        id: See :func:`tasks.base.copy_id.new_snapshot_id`.
         kind: Why the snapshot was taken. ``safety``: before a restore, or during a CORRUPT alarm; ``imported``: taken
             by another tool; ``salvaged``: imported, and written by ``salvage`` from a damaged database.
         cluster: The cluster's name in the cluster file.
@@ -214,53 +209,27 @@ class Manifest:
         """Whether a recovery bundle was stored with the snapshot."""
         return bool(self.bundle_sha256)
 
+    @property
+    def is_imported(self) -> bool:
+        """Whether it is a file that etcd-flows did not take from the cluster."""
+        return self.kind in IMPORTED_KINDS
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the JSON data that is signed and stored."""
+        return _MANIFEST_FORMAT.to_data(self)
+
+    @property
+    def alarm_note(self) -> str:
+        """What the operator is told if it was taken during a CORRUPT alarm; otherwise empty."""
+        return CORRUPT_ALARM_NOTE if self.alarm else ""
+
+    @property
+    def missing_key_remedy(self) -> str:
+        """What to do on a machine that can't decrypt it."""
+        return missing_age_key_remedy(self.recipients)
+
 
 _MANIFEST_FORMAT = JsonRecordFormat("etcd-flows-snapshot/1", Manifest, strict=True)
-
-
-def new_snapshot_id(now: datetime) -> str:
-    """Create a snapshot id from the time and a random part: ``20261124T143000Z-6f3a9c1e``."""
-    return f"{now.astimezone(UTC):%Y%m%dT%H%M%SZ}-{secrets.token_hex(4)}"
-
-
-def parse_snapshot_id_time(snapshot_id: str) -> datetime:
-    """Return the UTC time in a snapshot id, which is when the capture started."""
-    return datetime.strptime(snapshot_id[:16], "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC)
-
-
-def is_snapshot_id(text: str) -> bool:
-    """Whether the text is a snapshot's id."""
-    with suppress(ValueError):  # not a date, such as the 30th of February
-        return _SNAPSHOT_ID_PATTERN.fullmatch(text) is not None and bool(datetime.fromisoformat(text[:16]))
-    return False
-
-
-def shorten_snapshot_id(snapshot_id: str) -> str:
-    """Return the random end of an id, ``4f2a9c1e``, by which people name a snapshot; ``@REVISION`` stays after it.
-
-    Any other name, such as that of a file, is returned as it is.
-    """
-    if not is_snapshot_id(CopyId(snapshot_id).snapshot_id):
-        return snapshot_id
-    return snapshot_id.partition("-")[2]
-
-
-def is_name_of_snapshot(name: str, snapshot_id: str) -> bool:
-    """Whether a name is this id, its random end, or its start. It may be the name of other snapshots, too."""
-    return bool(name) and (name == shorten_snapshot_id(snapshot_id) or snapshot_id.startswith(name))
-
-
-def check_name_unambiguous(name: str, ids: Sequence[str]) -> None:
-    """Check that at most one id has matched a name.
-
-    Raises:
-        InputError: Several have.
-    """
-    if len(ids) > 1:
-        raise InputError(
-            f"{name!r} matches {len(ids)} snapshots: {', '.join(ids[:4])}{', ...' if len(ids) > 4 else ''}",
-            remedy="give the complete id",
-        )
 
 
 def manifest_key(snapshot_id: str) -> str:
@@ -274,13 +243,8 @@ def snapshot_data_key(snapshot_id: str, compression: str, encryption: str) -> st
     return f"data/{snapshot_id}/snapshot.db{suffix}"
 
 
-def manifest_to_json(manifest: Manifest) -> dict[str, Any]:
-    """Convert a manifest to the JSON data that is signed and stored."""
-    return _MANIFEST_FORMAT.to_data(manifest)
-
-
 def manifest_from_json(data: Any) -> Manifest:
-    """Read the result of :func:`manifest_to_json`; keys that a newer version has added are ignored.
+    """Read the result of :meth:`Manifest.to_json`; keys that a newer version has added are ignored.
 
     Raises:
         ManifestError: The data is not a manifest, or has a format that this version does not know.

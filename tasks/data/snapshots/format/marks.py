@@ -16,9 +16,11 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import Field
 
+from tasks.base.copy_id import new_snapshot_id
 from tasks.base.local.user import describe_local_user
+from tasks.base.output.units import plural
 from tasks.base.untrusted_input import to_printable_text
-from tasks.data.snapshots.format.manifest import LeaseId, Manifest, new_snapshot_id
+from tasks.data.snapshots.format.manifest import LeaseId, Manifest
 from tasks.data.snapshots.format.signing import SigningKey, sign_json
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.errors import ManifestError
@@ -47,6 +49,10 @@ class VerifiedContents:
     compact_revision: int  # up to which it was compacted; -1 if never
     hash: int  # hash-kv at that revision
     keys: int | None  # live keys; None if they could not be counted
+
+    def __str__(self) -> str:
+        keys = "keys not counted" if self.keys is None else plural(self.keys, "key")
+        return f"revision {self.revision}, {keys}, hash {self.hash}"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -82,6 +88,36 @@ class Mark:
         """Its key in a store."""
         return f"{mark_key_prefix(self.snapshot)}{self.id}.json"
 
+    def to_json(self) -> dict[str, Any]:
+        """Return the data that is signed and stored, which has the fields of all kinds, in this order."""
+        return {
+            **dict.fromkeys(("format", "id")),
+            "kind": self.kind,
+            **dict.fromkeys(("snapshot", "object_sha256", "at", "by", "reason")),
+            "level": "restored" if isinstance(self, FailedDrill) else "stream",
+            "ok": not isinstance(self, FailedDrill | Damage),
+            "contents": None,
+            "seconds": 0.0,
+            "is_for_copy": False,
+            "reader": "",
+            "has_key": False,
+            "ends": [],
+            "is_for_lost_keys": False,
+            "is_for_uncompared_data": False,
+            "cluster_id": "",
+            "revision": 0,
+            "difference": "hash",
+            "since": 0.0,
+            "compared_with": "",
+            "is_lease_missing": False,
+            "witness_lease": "",
+        } | _FORMAT_BY_KIND[self.kind].to_data(self)
+
+    @property
+    def summary(self) -> str:
+        """What it records, in a few words, without its reason."""
+        return self.kind
+
 
 @dataclass(frozen=True, kw_only=True)
 class Verification(Mark):
@@ -102,6 +138,12 @@ class Verification(Mark):
     def is_opening(self) -> bool:
         """Whether it has decrypted the snapshot, and opened its database."""
         return self.level in ("opened", "restored")
+
+    @property
+    def summary(self) -> str:
+        """Its level and its result."""
+        contents = f", {self.contents}" if self.contents else ""
+        return f"{self.level}: passed{contents}" if self.ok else f"{self.level}: FAILED"
 
 
 class FailedDrill(Mark):
@@ -194,34 +236,8 @@ _FORMAT_BY_KIND = {
 _MARK_KEY_PATTERN = re.compile(rf"marks/[^/.]+/((?:{'|'.join(_FORMAT_BY_KIND)})-[^/]+)\.json")
 
 
-def mark_to_json(mark: Mark) -> dict[str, Any]:
-    """Convert a mark to the data that is signed and stored, which has the fields of all kinds, in this order."""
-    return {
-        **dict.fromkeys(("format", "id")),
-        "kind": mark.kind,
-        **dict.fromkeys(("snapshot", "object_sha256", "at", "by", "reason")),
-        "level": "restored" if isinstance(mark, FailedDrill) else "stream",
-        "ok": not isinstance(mark, FailedDrill | Damage),
-        "contents": None,
-        "seconds": 0.0,
-        "is_for_copy": False,
-        "reader": "",
-        "has_key": False,
-        "ends": [],
-        "is_for_lost_keys": False,
-        "is_for_uncompared_data": False,
-        "cluster_id": "",
-        "revision": 0,
-        "difference": "hash",
-        "since": 0.0,
-        "compared_with": "",
-        "is_lease_missing": False,
-        "witness_lease": "",
-    } | _FORMAT_BY_KIND[mark.kind].to_data(mark)
-
-
 def mark_from_json(data: Any) -> Mark:
-    """Read the result of :func:`mark_to_json`.
+    """Read the result of :meth:`Mark.to_json`.
 
     Raises:
         ManifestError: The data is not a mark of a known kind.
@@ -264,7 +280,7 @@ def list_splits(marks: Collection[Mark], revision: float = math.inf) -> list[Spl
 
 def write_mark(store: SnapshotStore, mark: Mark, key: SigningKey) -> str:
     """Sign a mark and store it; return its object key."""
-    store.put(mark.key, sign_json(mark.key, mark_to_json(mark), key), only_new=True)
+    store.put(mark.key, sign_json(mark.key, mark.to_json(), key), only_new=True)
     return mark.key
 
 

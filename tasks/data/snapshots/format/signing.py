@@ -227,16 +227,6 @@ def load_signing_key(cluster: Cluster) -> SigningKey | None:
     return _read_referenced_key(cluster) or _read_key_file(cluster)
 
 
-def check_signing_secret(cluster: Cluster) -> None:
-    """Check the secret that the cluster file refers to, before a regular backup: a container loses any other key.
-
-    Raises:
-        InputError: It is not available.
-    """
-    if reference := cluster.snapshots.signing.private_key:
-        resolve_secret(reference)
-
-
 def load_trusted_public_keys(cluster: Cluster) -> str | None:
     """Return this machine's public key and those in the cluster file, separated by spaces; None if there is none.
 

@@ -5,23 +5,11 @@ from contextlib import contextmanager
 from dataclasses import replace
 
 from tasks.base.config.cluster import Cluster
-from tasks.base.messages import Message
-from tasks.base.output.progress import emit
 from tasks.base.run import current_run
-from tasks.data.snapshots.capture.segment_backlog import (
-    list_backlog_segments,
-    prepare_segment_backlog_dir,
-    upload_permitted_backlog,
-)
+from tasks.data.snapshots.capture.segment_backlog import list_backlog_segments, prepare_segment_backlog_dir
 from tasks.data.snapshots.format.signing import load_trusted_public_keys
 from tasks.data.snapshots.repository import Repository, open_repository
 from tasks.data.snapshots.repository.run_signers import trust_signers_for_run
-from tasks.data.snapshots.segments.chains import SegmentIndex
-from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
-from tasks.errors import EtcdFlowsError
-
-#: Seconds for the backlog of one store. If it was unavailable for a day, continuous-backup uploads the rest.
-_UPLOAD_SECONDS = 60.0
 
 
 @contextmanager
@@ -45,15 +33,5 @@ def open_repository_with_pending_changes(
         for catalog in repository.catalogs:
             pending = [segment for segment in backlog if segment.store == catalog.store and not segment.is_untrusted]
             segments_by_key = {segment.key: segment for segment in (*pending, *catalog.segments)}
-            catalogs.append(replace(catalog, segments=SegmentIndex(segments_by_key.values())) if pending else catalog)
+            catalogs.append(catalog.with_segments(segments_by_key.values()) if pending else catalog)
         yield replace(repository, catalogs=tuple(catalogs))
-
-
-def upload_pending_changes(cluster: Cluster) -> None:
-    """Upload the backlogs, so that other machines find the states that a restore has named. A failure only warns."""
-    with open_cluster_stores(cluster) as stores:
-        for store in stores.values():
-            try:
-                upload_permitted_backlog(cluster, store, _UPLOAD_SECONDS)
-            except EtcdFlowsError as error:
-                emit("warning", Message(f"changes still wait on this machine for store {store.name}: ", error.message))

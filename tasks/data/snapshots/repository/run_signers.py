@@ -20,7 +20,7 @@ from tasks.data.snapshots.format.signing import (
     parse_signer_fingerprint,
     read_claimed_signer,
 )
-from tasks.data.snapshots.repository import Repository, read_repository
+from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.repository.removed_signers import omit_removed_signers
 from tasks.data.snapshots.segments.files import MAX_SEGMENT_BYTES
 from tasks.data.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES, PARALLEL_STORE_READS, SnapshotStore
@@ -116,7 +116,7 @@ def _read_again(repository: Repository, trusted: str) -> Repository:
             for settings in cluster.snapshots.stores
             if settings.name in catalogs_by_store
         }
-        extended = read_repository(cluster, stores, trusted)
+        extended = Repository(cluster, stores).read(trusted)
     catalogs = tuple(_merge_catalogs(catalogs_by_store[catalog.store], catalog) for catalog in extended.catalogs)
     return replace(repository, catalogs=catalogs, failed={**repository.failed, **extended.failed})
 

@@ -6,30 +6,30 @@ after all were signed, and the new one was read back. While both keys are truste
 another run does what is left. See design.md#any-machine.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
 from hashlib import sha256
 
 from tasks.base.config.cluster import Cluster
+from tasks.base.copy_id import is_snapshot_id
 from tasks.base.messages import Command, Message
 from tasks.base.output.progress import emit, report_if_slow
 from tasks.base.output.units import format_time, plural
-from tasks.data.snapshots.capture.segment_backlog import list_backlog_segments, prepare_segment_backlog_dir
-from tasks.data.snapshots.catalog import describe_lost_snapshots, lost_snapshots_remedy
-from tasks.data.snapshots.format.manifest import is_snapshot_id
 from tasks.data.snapshots.format.signing import (
     SigningKey,
     format_line_to_add,
     format_public_key,
     is_signed_by,
+    load_or_create_signing_key,
     sign_object,
     verify_signed_object,
 )
 from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.segments.files import MAX_SEGMENT_BYTES, parse_segment_key, short_signer_id
 from tasks.data.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES, ObjectInfo, SnapshotStore, collect_listing
+from tasks.data.snapshots.stores.cluster_stores import run_on_stores
 from tasks.data.snapshots.stores.confirmation import read_confirmed
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.data.snapshots.stores.phase import StorePhase
@@ -59,6 +59,44 @@ class ReplaceSignatures(PlainAction):
     """Sign these objects again; in the second phase, remove those that have got a new name."""
 
     objects: tuple[SignedObject, ...]
+
+
+class SignatureReplacement:
+    """Reads the stores, and plans to replace the signatures of a key. Raises what :func:`check_can_sign_again` does.
+
+    Attributes:
+        errors: The error of each store that may still need that key, by name.
+    """
+
+    def __init__(self, repository: Repository, previous_key: str) -> None:
+        cluster, signing_key = repository.cluster, load_or_create_signing_key(repository.cluster)
+        check_can_sign_again(cluster, previous_key, signing_key)
+        self._repository = repository = repository.read()
+        repository.check_any_store_readable()
+        self._previous_key = previous_key
+        self.errors = find_incomplete_stores(repository, previous_key) | dict(repository.failed)
+        self.plan = plan_sign_again(cluster.name, self._find_objects(repository.failed), previous_key, signing_key)
+
+    def apply(self) -> dict[str, list[str]]:
+        """Sign, and check that nothing is left. Return the names of the steps that were applied, by store."""
+        results = self._repository.apply(self.plan)
+        self.errors |= results.errors
+        for name, remaining in self._find_objects(self.errors).items():
+            if remaining:
+                self.errors[name] = StoreError(
+                    f"store {name} still has {plural(len(remaining), 'object')} of that key, such as "
+                    f"{remaining[-1].key}",
+                    state="the objects in the plan were signed",
+                    remedy="stop the machine that still signs with that key, or revoke its access; then review a new "
+                    "plan",
+                )
+        return results.changed
+
+    def _find_objects(self, skipped_stores: Collection[str]) -> dict[str, list[SignedObject]]:
+        stores = {name: store for name, store in self._repository.stores.items() if name not in skipped_stores}
+        objects_by_store, errors = run_on_stores(stores, partial(find_signed_objects, public_key=self._previous_key))
+        self.errors |= errors
+        return objects_by_store
 
 
 def check_can_sign_again(cluster: Cluster, previous_key: str, signing_key: SigningKey) -> None:
@@ -122,7 +160,7 @@ def find_incomplete_stores(repository: Repository, public_key: str) -> dict[str,
     """Return an error for each store that may have more objects of this key than it lists here and now."""
     errors = dict[str, EtcdFlowsError]()
     state = "only the objects that the store lists can be signed"
-    for segment in list_backlog_segments(prepare_segment_backlog_dir(repository.cluster), repository.stores):
+    for segment in repository.list_backlog():
         if segment.signer == short_signer_id(public_key):
             errors[segment.store] = Refused(
                 f"changes that this key has signed still wait on this machine for store {segment.store}",
@@ -132,9 +170,9 @@ def find_incomplete_stores(repository: Repository, public_key: str) -> dict[str,
     for catalog in repository.catalogs:
         if catalog.state == "deleted":
             errors[catalog.store] = Refused(
-                Message(f"store {catalog.store}: ", describe_lost_snapshots(catalog)),
+                Message(f"store {catalog.store}: ", catalog.lost_snapshots_text),
                 state=state,
-                remedy=Message("recover them first: ", lost_snapshots_remedy(catalog)),
+                remedy=Message("recover them first: ", catalog.lost_snapshots_remedy),
             )
         elif catalog.state == "empty" and isinstance(repository.stores[catalog.store], DirectoryStore):
             errors[catalog.store] = Refused(
@@ -173,15 +211,6 @@ def plan_sign_again(
     ]
     notes = [f"{store} has nothing of that key" for store, objects in objects_by_store.items() if not objects]
     return make_plan("sign-again", cluster_name, phases, notes)
-
-
-def build_unfinished_error(store_name: str, remaining: Sequence[SignedObject]) -> StoreError:
-    """Return the error for a store that still has objects of the previous key after the plan was applied."""
-    return StoreError(
-        f"store {store_name} still has {plural(len(remaining), 'object')} of that key, such as {remaining[-1].key}",
-        state="the objects in the plan were signed",
-        remedy="stop the machine that still signs with that key, or revoke its access; then review a new plan",
-    )
 
 
 @dataclass(frozen=True)

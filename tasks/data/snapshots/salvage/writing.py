@@ -5,6 +5,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+from tasks.base.config.recovery_target import FALLBACK_LEASE_TTL_SECONDS
 from tasks.base.local.durable import rename_durably
 from tasks.base.output.progress import ProgressMeter, report_if_slow
 from tasks.data.snapshots.database.bolt_file import BoltEditor, BoltItem, create_empty_bolt_file
@@ -18,7 +19,7 @@ from tasks.data.snapshots.replay.selection import Buckets
 from tasks.data.snapshots.salvage.items import get_revision
 from tasks.data.snapshots.salvage.reading import Reading
 from tasks.data.snapshots.salvage.verdict import Salvage
-from tasks.data.snapshots.segments.rebuild import FALLBACK_LEASE_TTL_SECONDS, append_records, encode_lease
+from tasks.data.snapshots.segments.rebuild import append_records, encode_lease
 from tasks.errors import SnapshotError
 
 UNCHANGED_STATE = "the input was only read, and no snapshot was written"

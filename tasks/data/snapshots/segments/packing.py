@@ -8,13 +8,18 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import UTC, datetime
 from functools import partial
 from itertools import groupby
 
+from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message, Wording
+from tasks.base.output.progress import emit
+from tasks.base.output.units import plural
+from tasks.base.run import task
 from tasks.data.snapshots.catalog import Catalog, extend_entry_to_last_change
-from tasks.data.snapshots.format.signing import SigningKey, format_public_key
+from tasks.data.snapshots.format.signing import SigningKey, ensure_signing_key, format_public_key
+from tasks.data.snapshots.repository import open_repository
 from tasks.data.snapshots.segments.files import (
     MAX_SEGMENT_BYTES,
     ChangeSegment,
@@ -32,6 +37,8 @@ MAX_PACK_BYTES = 8 << 20
 MAX_PACK_REVISIONS = 10_000
 #: A run stops packing after this many failures to replace segments: each may leave a pack next to its parts.
 _MAX_WRITE_ERRORS = 3
+#: Seconds for which a run packs the segments of one store, so that it has ended before the next run gets to them.
+_PACKING_SECONDS = 900.0
 
 
 @dataclass(frozen=True)
@@ -153,3 +160,34 @@ def _store_pack(store: SnapshotStore, name: str, data: bytes) -> None:
             state="the segments that it was made of are kept",
             remedy="check the store",
         )
+
+
+@task("pack-changes")
+def pack_changes(cluster: Cluster) -> str:
+    """Pack the segments of past hours in each store; the next run repeats what fails.
+
+    Returns:
+        Which stored changes can't be restored; empty if all can.
+    """
+    signing_key, damage = ensure_signing_key(cluster), ""
+    is_listed = format_public_key(signing_key) in cluster.snapshots.signing.trusted_keys
+    with open_repository(cluster) as repository:
+        for catalog in repository.catalogs:
+            store, deadline = repository.stores[catalog.store], time.monotonic() + _PACKING_SECONDS
+            try:
+                now = datetime.now(UTC)
+                result = pack_and_verify_segments(store, catalog, now, signing_key, deadline, is_key_listed=is_listed)
+            except EtcdFlowsError as error:
+                result = PackingResult(problems=(error.message,))
+            if result.packed:
+                emit("info", f"{catalog.store}: {plural(result.packed, 'change file')} packed")
+            if result.refusals:  # no warning: that is what an immutable store is for
+                emit("info", Message(f"{catalog.store}: change files stay unpacked for now: ", result.refusals[0]))
+            if result.problems:
+                emit(
+                    "warning",
+                    Message(f"{catalog.store}: some stored changes can't be read or packed: ", result.problems[0]),
+                )
+            if result.damaged:
+                damage = f"changes in {catalog.store} are damaged"
+    return damage

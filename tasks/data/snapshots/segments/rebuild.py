@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 from pathlib import Path
 
-from tasks.base.config.recovery_target import RecoveryTarget
+from tasks.base.config.recovery_target import FALLBACK_LEASE_TTL_SECONDS, RecoveryTarget
 from tasks.base.protobuf import parse_message
 from tasks.data.snapshots.database.bolt_file import BoltEditor, BoltFile, BoltItem, create_empty_bolt_file
 from tasks.data.snapshots.database.contents import (
@@ -25,9 +25,6 @@ from tasks.data.snapshots.database.messages import KeyValue, Lease
 from tasks.data.snapshots.segments.files import SegmentContents, parse_record_revision
 from tasks.errors import Refused
 
-#: TTL in seconds for a lease that ended after the target, so that its own TTL is unknown. Short, since its keys, such
-#: as that of a leader, were deleted later.
-FALLBACK_LEASE_TTL_SECONDS = 60
 #: Bytes of changes to add in one edit.
 REPLAY_BATCH_BYTES = 16 << 20
 

@@ -1,6 +1,6 @@
 """Open the stores of a cluster, and use them in parallel. If one fails, the others are still used."""
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from concurrent.futures import as_completed, wait
 from contextlib import contextmanager
 from functools import partial
@@ -22,9 +22,10 @@ def open_cluster_stores(cluster: Cluster, only: str = "") -> Iterator[dict[str, 
     Raises:
         InputError: The cluster file has no such store, or none at all.
     """
-    state_dir = cluster_state_dir(cluster)
-    clients = {store.name: create_store_client(store, cluster.name, state_dir) for store in cluster.snapshots.stores}
-    stores = select_stores(clients, only)
+    settings, state_dir = {store.name: store for store in cluster.snapshots.stores}, cluster_state_dir(cluster)
+    names = [only] if only else list(settings)
+    check_store_names(settings, names)
+    stores = {name: create_store_client(settings[name], cluster.name, state_dir) for name in names}
     try:
         yield stores
     finally:
@@ -32,23 +33,19 @@ def open_cluster_stores(cluster: Cluster, only: str = "") -> Iterator[dict[str, 
             store.close()
 
 
-def select_stores(stores: Mapping[str, SnapshotStore], only: str) -> dict[str, SnapshotStore]:
-    """Return the store named ``only``, or all stores if that is empty.
-
-    Raises:
-        InputError: There is no such store, or none at all.
-    """
+def check_store_names(stores: Collection[str], names: Iterable[str]) -> None:
+    """Raise ``InputError`` if there is no store at all, or none with one of these names."""
     if not stores:
         raise InputError(
             "no store for snapshots is configured in the cluster file",
             remedy="add snapshots.stores",
         )
-    if only and only not in stores:
-        raise InputError(
-            f"the cluster file has no store {only[:60]!r}; it has {', '.join(stores)}",
-            remedy=Message("use one of these with ", Options("--store")),
-        )
-    return {name: store for name, store in stores.items() if only in ("", name)}
+    for name in names:
+        if name not in stores:
+            raise InputError(
+                f"the cluster file has no store {name[:60]!r}; it has {', '.join(stores)}",
+                remedy=Message("use one of these with ", Options("--store")),
+            )
 
 
 def run_on_stores[T](

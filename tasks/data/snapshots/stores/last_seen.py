@@ -6,9 +6,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from tasks.base.copy_id import is_snapshot_id
 from tasks.base.local.durable import remove_durably
 from tasks.base.local.state_dir import make_private_dir, write_file_atomically
-from tasks.data.snapshots.format.manifest import is_snapshot_id
 from tasks.errors import DirectoryMissing, PkiError, StoreMissing
 
 

@@ -2,7 +2,8 @@
 
 from contextlib import suppress
 
-from tasks.data.snapshots.format.manifest import Manifest, is_snapshot_id, manifest_from_json, manifest_key
+from tasks.base.copy_id import is_snapshot_id
+from tasks.data.snapshots.format.manifest import Manifest, manifest_from_json, manifest_key
 from tasks.data.snapshots.format.signing import is_signed_by, verify_signed_json
 from tasks.data.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES, SnapshotStore, collect_listing
 from tasks.data.snapshots.stores.confirmation import read_confirmed

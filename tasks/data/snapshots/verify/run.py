@@ -17,10 +17,7 @@ from tasks.base.run import task
 from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.format.age_keys import find_decryption_keys
 from tasks.data.snapshots.format.manifest import manifest_key
-from tasks.data.snapshots.format.marks import (
-    Damage,
-    Unreadable,
-)
+from tasks.data.snapshots.format.marks import Damage, Unreadable
 from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.verify.integrity import VerificationResult, record_verification, verify_snapshot_copy
@@ -207,7 +204,7 @@ def _read_copy(
             raise
         is_unreadable = isinstance(error, StoreError)  # as after a bad sector; other errors are this machine's
         return CopyVerification(entry, None, {Unreadable: str(error.message)} if is_unreadable else {}, error)
-    damaged_parts = {} if result.damage else find_damaged_parts(entry, changes, store)
+    damaged_parts = {} if result.damage else find_damaged_parts(repository, entry, changes)
     if damaged_parts and _is_removed(entry, store):
         return CopyVerification(entry)
     return CopyVerification(entry, result, damaged_parts)

@@ -9,7 +9,6 @@ from functools import partial
 
 from tasks.base.output.progress import ProgressMeter
 from tasks.base.output.units import describe_revisions, format_time, plural
-from tasks.data.snapshots.bundle.recovery_bundle import describe_bundle_damage
 from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.download.fetch import VerifyingSnapshotReader
 from tasks.data.snapshots.format.marks import Damage, DamagedBundle, DamagedChanges, make_verification_mark
@@ -45,14 +44,15 @@ def compare_snapshot_copy(repository: Repository, entry: CatalogEntry) -> Verifi
     return VerificationResult(entry.id, entry.store, "stored", damage, remedy, None, time.monotonic() - started)
 
 
-def find_damaged_parts(entry: CatalogEntry, changes: AssignedChanges, store: SnapshotStore) -> DamagedParts:
+def find_damaged_parts(repository: Repository, entry: CatalogEntry, changes: AssignedChanges) -> DamagedParts:
     """Read a snapshot's bundle and its stored changes, and return what is wrong with them.
 
     Raises:
         StoreUnavailable: The store does not respond.
     """
+    store = repository.stores[entry.store]
     reasons: DamagedParts = {
-        DamagedBundle: describe_bundle_damage(entry, store),
+        DamagedBundle: repository.describe_bundle_damage(entry),
         DamagedChanges: _describe_damage_of_changes(changes.segments, store) or _describe_gaps(changes.gaps),
     }
     return {kind: reason for kind, reason in reasons.items() if reason}
