@@ -1,6 +1,5 @@
 """``etcd-flows salvage``: write a snapshot from a member's damaged data, and report what may be wrong in it."""
 
-import os
 import shlex
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
@@ -13,21 +12,16 @@ import click
 from deployments.cli.cluster_files import load_cluster_with_secrets
 from deployments.cli.command_builder import CommandWithProgress, json_option
 from deployments.cli.output import print_report, truncate_rows
-from tasks.base.config.cluster import Cluster
 from tasks.base.config.recovery_target import FALLBACK_LEASE_TTL_SECONDS
 from tasks.base.config.release import load_default_release
-from tasks.base.copy_id import CopyId
 from tasks.base.local.output_files import check_name_unused
-from tasks.base.local.scratch import local_scratch_directory
 from tasks.base.messages import Command, Wording
 from tasks.base.output.blocks import Block, CommandLine, Headline, Notes, Table, Text, Tone
 from tasks.base.output.keys import KeyName
 from tasks.base.output.report import RenderOnly, Report, ReportPart
 from tasks.base.output.units import plural
 from tasks.data.kubernetes.keys import parse_kubernetes_key
-from tasks.data.snapshots.capture.data_dir_reader import DataDirReader
-from tasks.data.snapshots.database import Doubt, Origin, Risk, SalvageVerdict, salvage_database
-from tasks.data.snapshots.database.unpacking import is_packed_file, unpack_snapshot_file
+from tasks.data.snapshots.database import Doubt, Origin, Risk, SalvageVerdict, open_salvage_source, salvage_database
 from tasks.errors import InputError
 from tasks.machines.timelines.record import MIN_REVISION_BUMP
 
@@ -235,7 +229,7 @@ def run_salvage(source: str, snapshot: Path, *, cluster_name: str, as_json: bool
     _check_new_files(Path(source), snapshot, keys_path)
     cluster = load_cluster_with_secrets(cluster_name) if cluster_name else None
     release = cluster.release if cluster else load_default_release()
-    with _fetch_source(source, cluster) as local_source, _create_key_list(keys_path) as doubt_list:
+    with open_salvage_source(source, cluster) as local_source, _create_key_list(keys_path) as doubt_list:
         salvage = salvage_database(local_source, snapshot, release, doubt_list.add)
     groups = doubt_list.list_groups()
     report = SalvageReport(
@@ -268,25 +262,6 @@ def _check_new_files(source: Path, *paths: Path) -> None:
         check_name_unused(path, "remove it, or choose another name for the new file")
         if path.resolve().is_relative_to(source.resolve()):
             raise InputError(f"{path} is inside {source}, which must not change", remedy="choose another directory")
-
-
-@contextmanager
-def _fetch_source(source: str, cluster: Cluster | None) -> Iterator[Path]:
-    """The source on this machine, unpacked. A copy is removed when the block ends."""
-    if is_packed_file(Path(source)):
-        with local_scratch_directory() as scratch:
-            yield unpack_snapshot_file(Path(source), scratch, cluster, keep_damaged=True)
-        return
-    name = CopyId(source)
-    host = next((host for host in cluster.hosts if name.path and host.name == name.host), None) if cluster else None
-    if cluster is None or host is None:
-        yield Path(source)
-        return
-    with local_scratch_directory() as scratch:
-        listing, copy = DataDirReader(cluster, {}, scratch).copy(host, name.path)
-        for file in listing.files:
-            os.utime(copy / "member" / file.path, (float(file.stamp),) * 2)
-        yield copy
 
 
 @contextmanager

@@ -19,11 +19,6 @@ from tasks.base.messages import Command, Message, Wording
 from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.database import DatabaseLease
 from tasks.data.snapshots.repository import Repository
-from tasks.data.snapshots.verify.temporary_member import (
-    restore_temporary_data_dir,
-    run_temporary_member,
-    verify_database_pages,
-)
 from tasks.errors import HostError, InputError, TransientHostError
 from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.etcd.errors import HistoryCompacted
@@ -247,16 +242,8 @@ def open_snapshot_keyspace(
         scratch_parent, needed=2 * manifest.db_bytes + MEMBER_DISK_OVERHEAD_BYTES
     ) as scratch_dir:
         fetched = repository.fetch(entry, scratch_dir / "snapshot.db")
-        db = fetched.path
-        newest = verify_database_pages(db, tools).revision
         leases = fetched.contents.leases if with_leases else ()
-        restore_temporary_data_dir(db, tools, scratch_dir / "member", skip_hash_check=not fetched.digest.has_trailer)
-        db.unlink()
-        with run_temporary_member(scratch_dir / "member", tools) as client:
-            # Leases expire in this member too, which deletes keys; at the snapshot's own revision, these keys still
-            # exist. That is the revision of the newest key in the file or, if that key was deleted and compacted since,
-            # of the compaction.
-            revision = max(newest, client.hash_kv().compact_revision, 1)
+        with fetched.serve_and_remove(tools) as (client, revision):
             yield Keyspace(fetched.name, revision, client.page, fetched.notes, client, leases)
 
 

@@ -47,6 +47,7 @@ lazy from tasks.data.copies.missing_data import (
     compare_serving_cluster,
     list_pin_reminders,
 )
+lazy from tasks.data.copies.new_backup import BackupComparison, compare_new_backup
 lazy from tasks.data.copies.old_directories import (
     find_prepared_heads,
     is_directory_stored,
@@ -56,12 +57,13 @@ lazy from tasks.data.copies.old_directories import (
 lazy from tasks.data.copies.previous_dirs import Replacement
 lazy from tasks.data.copies.restore_source import RestoreSource, SnapshotChoice
 lazy from tasks.data.copies.retention_rules import SAFETY_SNAPSHOT_KEEP_DAYS, RetentionDecision, RetentionDecisions
-lazy from tasks.data.copies.select_source import compare_approved_source, select_restore_source
+lazy from tasks.data.copies.select_source import select_restore_source
 lazy from tasks.data.copies.survey import CopySurvey
 
 __all__ = [
     "SAFETY_SNAPSHOT_KEEP_DAYS",
     "AuthLoss",
+    "BackupComparison",
     "ClusterComparison",
     "CopySurvey",
     "DataCopy",
@@ -80,7 +82,7 @@ __all__ = [
     "UnreadCopy",
     "UnreadReason",
     "assess_newest_backup",
-    "compare_approved_source",
+    "compare_new_backup",
     "compare_serving_cluster",
     "fetch_source",
     "find_prepared_heads",

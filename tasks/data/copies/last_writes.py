@@ -27,8 +27,8 @@ from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.replay.log_tail import LogTail, read_logged_writes
 from tasks.data.snapshots.replay.scratch_member import replay_log
 from tasks.data.snapshots.replay.selection import Replay
-from tasks.data.snapshots.verify.temporary_member import TemporaryMemberFailed
 from tasks.errors import EtcdFlowsError, SnapshotDamaged
+from tasks.machines.etcd.startup import TemporaryMemberFailed
 from tasks.machines.install.actions import is_test_write
 from tasks.machines.releases.etcd_tools import ensure_local_etcd_binaries, release_for_snapshot
 

@@ -1,10 +1,9 @@
 """Whether the serving cluster, or a new backup of it, has all data that counts. What that shows is recorded."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
-from functools import cache
 from typing import NamedTuple
 
 from tasks.base.config.cluster import Cluster
@@ -12,14 +11,11 @@ from tasks.base.copy_id import CopyId
 from tasks.base.findings import Finding
 from tasks.base.messages import Command, Message
 from tasks.base.overrides import Override
-from tasks.data.copies.containment import Purpose, contains
 from tasks.data.copies.data_copy import DataCopy, describe_copies
-from tasks.data.copies.hash_readers import HashReader
 from tasks.data.copies.inventory import Inventory, explain_head
-from tasks.data.copies.reset_check import ask_for_witnesses, look_for_reset
-from tasks.data.copies.stored_copies import list_stored_copies
+from tasks.data.copies.reset_check import look_for_reset
 from tasks.data.copies.survey import CopySurvey, may_have_been_restored_from
-from tasks.data.copies.witnesses import WitnessReader, find_uncompared_ids
+from tasks.data.copies.witnesses import find_uncompared_ids
 from tasks.data.snapshots.catalog import Catalog
 from tasks.data.snapshots.format.marks import DIFFERENCE_PIN_PREFIX, Pin
 from tasks.errors import EtcdFlowsError
@@ -156,60 +152,6 @@ def _report_gaps(cluster: Cluster, uncompared_ids: Sequence[str]) -> Iterator[Fi
         text = f"{len(uncompared_ids)} backups could not be compared with the next one, and retention keeps them"
         remedy = Message("if the cluster's data is right, confirm that: ", build_confirmation_command(cluster))
         yield Finding("warning", "backups", text, None, remedy)
-
-
-class NewBackupComparison(NamedTuple):
-    """How a new backup compares with the earlier ones.
-
-    Args:
-        missing_data: Says which snapshots have writes that it lacks, and that nobody has given up; empty if none has.
-        given_up: The snapshots with such writes that its confirmation has superseded.
-    """
-
-    missing_data: str = ""
-    given_up: tuple[DataCopy, ...] = ()
-
-
-def compare_backup_with_earlier_ones(
-    survey: CopySurvey,
-    snapshot_id: str,
-    read_hash: HashReader,
-    read_cluster_revision: Callable[[], int],
-    has_witness: WitnessReader,
-) -> NewBackupComparison:
-    """Compare a new backup with all heads in the stores.
-
-    Args:
-        read_hash: Reads the hashes of the member that was backed up.
-        read_cluster_revision: Makes a linearizable read through that member.
-        has_witness: Asks through that member.
-    """
-    read_hash, inventory = cache(read_hash), survey.take_inventory()
-    backup = inventory.get(snapshot_id)
-    survey.read_hashes_of_newest_manifests(snapshot_id, read_hash)
-    survey.look_for_restore_by_hand(snapshot_id, read_hash)
-    if backup.cluster_revision is not None and backup.cluster_id:
-        survey.record_lower_revision(backup, read_cluster_revision)
-        ask_for_witnesses(survey, snapshot_id, has_witness, read_hash)
-    survey.record_hashes(backup)
-
-    inventory = survey.take_inventory()
-    backup = inventory.get(snapshot_id)
-    # The head that contains the backup is no other history: it may be changes that were stored meanwhile.
-    heads = [head for head in inventory.heads if head != inventory.containers[backup]]
-    missing_data = MissingData(tuple(heads), backup).description if heads else ""
-    return NewBackupComparison(missing_data, _list_given_up_copies(survey, inventory, backup))
-
-
-def _list_given_up_copies(survey: CopySurvey, inventory: Inventory, backup: DataCopy) -> tuple[DataCopy, ...]:
-    """The copies that have counted until this backup, and whose writes it lacks."""
-    if not survey.stored.entries[backup.name].manifest.is_confirmed:
-        return ()
-    earlier_catalogs = [catalog.without_snapshots({backup.name}) for catalog in survey.catalogs]
-    earlier = list_stored_copies(earlier_catalogs).take_inventory(datetime.now(UTC))
-    names = {copy.name for copy in (*earlier.heads, *earlier.outvoted)}
-    superseded = [copy for copy in inventory.superseded if copy.name in names]
-    return tuple(copy for copy in superseded if not contains(backup, copy, Purpose.SAY_NOTHING_LOST))
 
 
 def list_outvoted_reminders(cluster: Cluster, inventory: Inventory) -> list[Finding]:

@@ -31,8 +31,8 @@ from tasks.data.copies.preserve import preserve_database
 from tasks.data.copies.restored_data import SourceComparer, add_common_revision, has_backup_data, open_source_comparer
 from tasks.data.copies.stored_copies import StoredCopies, list_stored_copies
 from tasks.data.snapshots.capture.data_dir_reader import DataDirReader
-from tasks.data.snapshots.capture.remote_database import read_remote_database_revision
 from tasks.data.snapshots.database.file import Database
+from tasks.data.snapshots.database.reader import DatabaseReader
 from tasks.data.snapshots.repository import open_repository
 from tasks.errors import EtcdFlowsError, InputError, SnapshotDamaged
 from tasks.machines.hosts.facts import DataDir
@@ -218,8 +218,8 @@ class _PreviousDataRun:
         paths = {directory.host: directory.path for directory in group}
 
         def read_revision(host: Host) -> int:
-            with open_shell(host) as shell:
-                return read_remote_database_revision(shell, f"{paths[host.name]}/member/snap/db")
+            with open_shell(host) as shell, DatabaseReader.open(f"{paths[host.name]}/member/snap/db", shell) as reader:
+                return reader.read_last_revision()
 
         revisions, _ = run_on_hosts(self.state.cluster.with_only_hosts(paths).hosts, in_thread(read_revision))
         return {directory: revisions[directory.host] for directory in group if directory.host in revisions}

@@ -31,6 +31,7 @@ class SnapshotChoice:
         data_dir: Data directory to use instead of a snapshot: ``HOST:PATH``, or a path on the worker.
         option: Name of the option for a snapshot on the command line.
         is_data_lost: Whether no host has the data in use any more. ``latest`` may then be a safety snapshot.
+        is_approved_as_newest: Whether the snapshot was not named, but chosen for a plan that a person has approved.
     """
 
     snapshot: str = ""
@@ -39,6 +40,7 @@ class SnapshotChoice:
     data_dir: str = ""
     option: str = "--snapshot"
     is_data_lost: bool = False
+    is_approved_as_newest: bool = False
 
     @property
     def is_explicit(self) -> bool:

@@ -74,7 +74,8 @@ def select_restore_source(
         return _fetch_named_data_dir(state, CopyId(choice.data_dir), scratch)
     if choice.is_explicit:
         has_data = any(member.data or member.etcd for member in state.observed.hosts)
-        return fetch_source(cluster, replace(choice, is_data_lost=not has_data), accept, scratch, uuid)
+        source = fetch_source(cluster, replace(choice, is_data_lost=not has_data), accept, scratch, uuid)
+        return _compare_approved_source(state, source, scratch) if choice.is_approved_as_newest else source
     with _open_stores(state, choice.store) as repository:
         own_snapshots = repository.filter_by_cluster_uuid(uuid)
         _check_newest_data_usable(own_snapshots, accept)
@@ -129,7 +130,7 @@ def _no_data_error(state: ClusterState) -> Refused:
     return Refused("no data can be read, neither on the hosts nor in the stores", remedy=remedy)
 
 
-def compare_approved_source(state: ClusterState, source: RestoreSource, scratch: Path) -> RestoreSource:
+def _compare_approved_source(state: ClusterState, source: RestoreSource, scratch: Path) -> RestoreSource:
     """Compare a snapshot that was approved as the newest data with all copies, as the attempt that chose it did.
 
     If it is no longer the newest data, it gets no comparison here, and is treated like data that was named.

@@ -248,6 +248,11 @@ class CopySurvey:
             return
         self.record(list_revision_marks(self.catalogs, reported_revision._replace(revision=revision), now))
 
+    def record_cluster_revision(self, cluster_id: str, revision: int, asked_at: datetime) -> None:
+        """Record that a linearizable read, made after the stores were read, gave a lower revision than a snapshot's."""
+        cluster_revision = ClusterRevision(cluster_id, asked_at.timestamp(), revision)
+        self.record(list_revision_marks(self.catalogs, cluster_revision, asked_at))
+
     def record(self, marks: Sequence[Mark]) -> None:
         """Write marks to the stores. They count for the rest of this run, even if that fails."""
         if not marks:

@@ -24,11 +24,8 @@ lazy from nacl.exceptions import CryptoError
 lazy from nacl.secret import SecretBox
 
 from tasks.base.config.yaml_loaders import TextLoader
-from tasks.base.protobuf import parse_message
 from tasks.base.untrusted_input import to_printable_text
-from tasks.data.snapshots.database.bolt_file import BoltFile
-from tasks.data.snapshots.database.contents import iter_mvcc_records
-from tasks.data.snapshots.database.messages import KeyValue
+from tasks.data.snapshots.database import DatabaseReader
 from tasks.errors import Refused
 from tasks.machines.hosts.gather import read_static_pods
 from tasks.machines.hosts.static_pods import API_SERVER_POD, find_static_pod
@@ -160,41 +157,22 @@ def sample_stored_values(database: Path, ignored_keys: Collection[bytes] = ()) -
     Raises:
         SnapshotDamaged: The file is not an etcd database, or is damaged.
     """
-    with BoltFile(database) as file:
-        live = dict[bytes, tuple[int, str]]()  # in the order of their revisions
-        for revision, key, deleted, _, _, encryption in iter_mvcc_records(file):
-            live.pop(key, None)
-            if encryption:
-                live[key] = revision, _format_label(encryption)
-            elif not deleted and key.startswith(_SECRETS_PREFIX):
-                live[key] = revision, IDENTITY
+    with DatabaseReader.open(database) as reader:
+        live = reader.list_live_keys(_SECRETS_PREFIX, with_encrypted=True)
         keys_by_kind = defaultdict[tuple[str, str], list[bytes]](list)
         for key, (_, label) in live.items():
             if key not in ignored_keys:
-                keys_by_kind[_resource_of(key), label].append(key)
+                keys_by_kind[_resource_of(key), label or IDENTITY].append(key)
         return [
-            StoredValue(resource, label, key, read_stored_value(file, key, live[key][0]))
+            StoredValue(resource, label, key, reader.read_value(key, live[key][0]))
             for (resource, label), keys in sorted(keys_by_kind.items())[:_MAX_SAMPLED_KINDS]
             for key in dict.fromkeys((keys[0], keys[-1]))
         ]
 
 
-def _format_label(parts: Iterable[bytes | None]) -> str:
-    return " ".join(part.decode() for part in parts if part)
-
-
 def _resource_of(key: bytes) -> str:
     """The directory below the API server's prefix; for a custom resource, that is its group."""
     return to_printable_text(key.removeprefix(b"/").partition(b"/")[2].partition(b"/")[0].decode(errors="replace"))
-
-
-def read_stored_value(file: BoltFile, key: bytes, revision: int) -> bytes:
-    """Read the value that a key has got at a revision; raises ``SnapshotDamaged`` if there is none."""
-    for _, start, end in file.item_offsets(b"key", revision.to_bytes(8, "big")):
-        record = parse_message(KeyValue, file.data[start:end])
-        if record.key == key and record.mod_revision >= revision:
-            return bytes(record.value)
-    raise file.damage_error(f"has no record at revision {revision}")
 
 
 def find_unreadable_values(config: EncryptionConfig | None, values: Iterable[StoredValue]) -> list[StoredValue]:

@@ -16,7 +16,7 @@ from pydantic_core import from_json
 
 from tasks.base.protobuf import parse_message
 from tasks.data.kubernetes.envelope import KubernetesEnvelope
-from tasks.data.snapshots.database.contents import K8S_ENCRYPTED_PREFIX_REGEX
+from tasks.data.snapshots.database import K8S_ENCRYPTED_PREFIX_REGEX
 
 DEFAULT_KUBERNETES_PREFIX = "/registry"
 

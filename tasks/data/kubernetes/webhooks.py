@@ -7,10 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from tasks.base.untrusted_input import to_printable_text
-from tasks.data.kubernetes.encryption import read_stored_value
 from tasks.data.kubernetes.objects import decode_kubernetes_object, get_field, get_items
-from tasks.data.snapshots.database.bolt_file import BoltFile
-from tasks.data.snapshots.database.contents import iter_mvcc_records
+from tasks.data.snapshots.database import DatabaseReader
 
 WEBHOOK_RESOURCES = ("validatingwebhookconfigurations", "mutatingwebhookconfigurations")
 
@@ -22,17 +20,9 @@ def read_webhook_configurations(database: Path) -> list[Any]:
         SnapshotDamaged: The file is not an etcd database, or is damaged.
     """
     prefixes = tuple(f"/registry/{resource}/".encode() for resource in WEBHOOK_RESOURCES)
-    with BoltFile(database) as file:
-        last_changes = {
-            key: (revision, deleted)
-            for revision, key, deleted, *_ in iter_mvcc_records(file)
-            if key.startswith(prefixes)
-        }
-        return [
-            decode_kubernetes_object(read_stored_value(file, key, revision))
-            for key, (revision, deleted) in sorted(last_changes.items())
-            if not deleted
-        ]
+    with DatabaseReader.open(database) as reader:
+        live_keys = sorted(reader.list_live_keys(*prefixes).items())
+        return [decode_kubernetes_object(reader.read_value(key, revision)) for key, (revision, _) in live_keys]
 
 
 def list_webhook_remedies(configurations: Iterable[Any]) -> list[str]:

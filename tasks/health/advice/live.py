@@ -14,7 +14,6 @@ from tasks.data.cluster.member_probe import find_closed_members, probe_members, 
 from tasks.data.cluster.quorum import Quorum
 from tasks.data.cluster.state import ClusterState
 from tasks.data.copies import ClusterComparison, CopySurvey, compare_serving_cluster
-from tasks.data.copies.host_copies import read_running_members
 from tasks.data.snapshots.catalog import Catalog
 from tasks.errors import EtcdFlowsError, join_reasons
 from tasks.health.advice.diagnoses import diagnose
@@ -75,12 +74,11 @@ def compare_with_heads(
         deep: See :func:`~tasks.data.copies.compare_serving_cluster`.
         do_members_agree: Whether they were just seen to have the same data.
     """
-    cluster, views = evidence.cluster, evidence.state.views
-    if not views or evidence.lock_owner:
+    if not evidence.state.views or evidence.lock_owner:
         return ClusterComparison()
-    state = evidence.state if evidence.has_hosts else None
-    members = replace(read_running_members(cluster, state, views), do_members_agree=do_members_agree)
-    return compare_serving_cluster(CopySurvey(cluster, catalogs, members, state), deep=deep)
+    survey = CopySurvey.start(evidence.state, catalogs, has_hosts=evidence.has_hosts)
+    survey.members = replace(survey.members, do_members_agree=do_members_agree)
+    return compare_serving_cluster(survey, deep=deep)
 
 
 def look_closer(evidence: Evidence) -> Evidence:

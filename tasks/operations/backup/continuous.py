@@ -28,8 +28,6 @@ from tasks.base.output.progress import emit
 from tasks.base.run import current_run, task
 from tasks.data.cluster.locking import capture_lock
 from tasks.data.copies import CopySurvey
-from tasks.data.copies.inventory import ClusterRevision
-from tasks.data.copies.marks import list_revision_marks
 from tasks.data.snapshots.capture.change_watcher import ChangeWatcher
 from tasks.data.snapshots.capture.segment_backlog import SegmentWriter
 from tasks.data.snapshots.format.manifest import Manifest
@@ -217,8 +215,7 @@ class ChangeRecorder:
         newest_revision = members.call_with_failover(lambda client: client.newest_revision())
         if point and newest_revision < point.after:  # by the time that a new snapshot is stored, it may have passed it
             survey = CopySurvey(cluster, repository.catalogs)
-            cluster_revision = ClusterRevision(members.cluster_id, asked_at.timestamp(), newest_revision)
-            survey.record(list_revision_marks(survey.catalogs, cluster_revision, asked_at))
+            survey.record_cluster_revision(members.cluster_id, newest_revision, asked_at)
             survey.warn_about_recording_errors()
         self.status.last_error = ""
         self._auth_snapshots.stored = find_stored_auth(repository.catalogs, members.cluster_id)

@@ -15,7 +15,7 @@ from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.progress import emit
 from tasks.base.output.units import format_age, format_size, plural
 from tasks.base.run import Pending
-from tasks.data.copies import find_snapshot
+from tasks.data.copies import BackupComparison, compare_new_backup, find_snapshot
 from tasks.data.copies.missing_data import build_confirmation_command
 from tasks.data.snapshots.capture.upload import BackupRequest, CompletedBackup, StoredSnapshot
 from tasks.data.snapshots.catalog import Catalog
@@ -34,7 +34,6 @@ from tasks.machines.parallel import collect_results
 from tasks.machines.plans.model import PhaseFailure, Recovery, RunContext, Step
 from tasks.machines.plans.phases import ClusterPhase
 from tasks.machines.timelines.record import Timeline
-from tasks.operations.backup.earlier_backups import BackupComparison, compare_new_backup
 from tasks.operations.backup.pruning import PruneReview, review_stores, sweep_store
 from tasks.operations.backup.snapshot_removal import prune_store
 

@@ -25,7 +25,7 @@ from tasks.data.copies import list_reported_lost_keys
 from tasks.data.snapshots.backup_age import CLOCK_SKEW_TOLERANCE, max_backup_age_seconds
 from tasks.data.snapshots.catalog import Catalog
 from tasks.data.snapshots.format.marks import VERIFICATION_LEVELS
-from tasks.data.snapshots.verify.drills import list_recorded_drills
+from tasks.data.snapshots.verify import list_recorded_drills
 from tasks.errors import CommandFailed, EtcdFlowsError
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.ssh.scripts import FileWrite, build_write_files_script

@@ -27,11 +27,10 @@ from tasks.data.clients.declared_users import (
     read_passwords,
 )
 from tasks.data.clients.issued_certificates import read_issued_certificates
-from tasks.data.clients.stored_users import StoredUsers, encode_auth_buckets, read_stored_users
 from tasks.data.clients.user_steps import describe_locked_out_certificates, list_user_notes, list_user_steps
 from tasks.data.cluster.state import ClusterState
 from tasks.data.copies import RestoreSource
-from tasks.data.snapshots.database.bolt_file import BoltFile, BoltItem
+from tasks.data.snapshots.database import DatabaseReader, StoredUsers, encode_auth_buckets
 from tasks.machines.etcd.users import AuthSetup, PasswordMatch
 from tasks.machines.hosts.history_file import list_host_histories
 from tasks.operations.restore.auth import PreviousAuth
@@ -43,7 +42,7 @@ class RestoredUsers(NamedTuple):
     """The clients that get access, the new content of the buckets with users and roles, and the notes for the plan."""
 
     clients: Mapping[str, ClientSettings] | None
-    buckets: Mapping[bytes, list[BoltItem]]
+    buckets: Mapping[bytes, list[tuple[bytes, bytes]]]
     notes: tuple[Wording, ...]
 
 
@@ -54,8 +53,8 @@ def plan_restored_users(
     cluster, is_outdated = state.cluster, state.cluster.file_status.is_outdated_in("clients")
     if cluster.clients is None and not is_outdated:
         return RestoredUsers(None, {}, ())
-    with BoltFile(source.database.path) as file:
-        stored = read_stored_users(file)
+    with DatabaseReader.open(source.database.path) as reader:
+        stored = reader.read_users()
     read_previous = cache(partial(read_previous_users, state, source, previous_auth))
     clients, kept_names, notes = cluster.clients, set[str](), list[Wording]()
     if is_outdated:

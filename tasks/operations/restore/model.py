@@ -125,7 +125,8 @@ class RestoreRequest:
     def source_to_fetch(self) -> SnapshotChoice:
         """The snapshot that was approved, even if there is a newer backup by now; otherwise the operator's choice."""
         if is_snapshot_id(CopyId(self.approved_snapshot).snapshot_id):  # not a file, or a member's data
-            return SnapshotChoice(self.approved_snapshot, store=self.choice.store)
+            is_newest = not self.choice.is_explicit
+            return SnapshotChoice(self.approved_snapshot, store=self.choice.store, is_approved_as_newest=is_newest)
         return self.choice
 
 

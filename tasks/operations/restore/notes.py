@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from tasks.base.messages import Wording
 from tasks.base.output.units import format_size, format_time
 from tasks.data.kubernetes.api_server import find_api_servers
-from tasks.data.snapshots.database.contents import describe_salvage
+from tasks.data.snapshots.database import describe_salvage
 from tasks.data.snapshots.verify import list_unverified_marks
 from tasks.machines.hosts.static_pods import parse_kubernetes_version, sort_kubernetes_versions
 from tasks.machines.install.unmanaged import has_v2_api_enabled

@@ -21,15 +21,11 @@ from tasks.data.cluster.state import ClusterState
 from tasks.data.copies import (
     Loss,
     RestoreSource,
-    compare_approved_source,
     fetch_source,
     select_restore_source,
 )
 from tasks.data.kubernetes.api_server import find_api_servers
 from tasks.data.snapshots.database import Database, DatabaseEdits
-from tasks.data.snapshots.database.contents import append_checksum, edit_database
-from tasks.data.snapshots.database.excerpt import write_excerpt
-from tasks.data.snapshots.segments.rebuild import write_compacted_copy
 from tasks.errors import EtcdFlowsError
 from tasks.health.advice.restore import list_other_sources
 from tasks.machines.etcd.connect import connect_member
@@ -70,11 +66,7 @@ def fetch_restore_source(state: ClusterState, request: RestoreRequest, scratch: 
         Refused: The operator has to name the source.
         SnapshotError: The data can't be read.
     """
-    choice = request.source_to_fetch
-    source = select_restore_source(state, choice, request.accept, scratch, list_other_sources)
-    if choice.is_explicit and not request.choice.is_explicit:
-        return compare_approved_source(state, source, scratch)
-    return source
+    return select_restore_source(state, request.source_to_fetch, request.accept, scratch, list_other_sources)
 
 
 @task("fetch-snapshot")
@@ -178,11 +170,8 @@ def write_restored_files(
         if is_near_quota(cluster, database.digest.bytes):
             # A member's data, which is still to be stored as it is, has a directory of its own.
             target = database.path if database.path.parent == scratch else scratch / "prepared.db"
-            write_compacted_copy(database.path, target)
-            database = Database(database.name, target, database.taken_at, known_digest=append_checksum(target))
-        excerpt = write_excerpt(database.path, scratch)
-        edit_database(excerpt, edits)
-    return database, excerpt
+            database = database.write_without_history(target)
+        return database, database.write_edited_excerpt(edits, scratch)
 
 
 def _count_current_keys(state: ClusterState) -> int | None:

@@ -11,13 +11,10 @@ from tasks.base.config.cluster import Cluster, Host
 from tasks.base.copy_id import CopyId
 from tasks.base.messages import Message
 from tasks.base.output.progress import emit
-from tasks.data.clients.stored_users import StoredUsers, read_stored_users
 from tasks.data.cluster.state import ClusterState, data_dir_timeline_number, unmanaged_timeline_number
 from tasks.data.copies import RestoreSource
-from tasks.data.snapshots.capture.remote_database import open_remote_database
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry
-from tasks.data.snapshots.database.bolt_file import BoltFile
-from tasks.data.snapshots.database.contents import read_auth_status
+from tasks.data.snapshots.database import DatabaseReader, StoredUsers
 from tasks.data.snapshots.repository import open_stored_database
 from tasks.errors import EtcdFlowsError
 from tasks.machines.etcd.members import UNUSED_AUTH, AuthStatus
@@ -55,14 +52,14 @@ def read_previous_users(
 
     def list_copies(timeline: int) -> Iterator[StoredUsers | None]:
         if source.timeline == timeline:
-            with BoltFile(source.database.path) as file:
-                yield read_stored_users(file)
-        for directory in _read_each_data_dir(state, source, read_stored_users):
+            with DatabaseReader.open(source.database.path) as reader:
+                yield reader.read_users()
+        for directory in _read_each_data_dir(state, source, DatabaseReader.read_users):
             if directory.timeline == timeline:
                 yield directory.content
         owner, newest = source.others.owner, find_newest_snapshot(source.others.catalogs)
         if owner and newest and newest.manifest.timeline and newest.manifest.timeline.number == timeline:
-            yield _read_snapshot(owner, source.others.catalogs, newest, read_stored_users)
+            yield _read_snapshot(owner, source.others.catalogs, newest, DatabaseReader.read_users)
 
     # Revisions of users can be compared only within a timeline. A member that refuses our requests shows none.
     if previous and previous.status.revision:
@@ -74,7 +71,7 @@ def read_previous_users(
 
 def _read_data_dirs(state: ClusterState, source: RestoreSource) -> list[PreviousAuth]:
     """Read the directories in use. etcd commits its database as soon as authentication is enabled or disabled."""
-    directories = _read_each_data_dir(state, source, read_auth_status)
+    directories = _read_each_data_dir(state, source, DatabaseReader.read_auth_status)
     return [PreviousAuth(status, "directory", name, timeline) for name, timeline, status in directories]
 
 
@@ -85,7 +82,7 @@ class _DirectoryContent[T](NamedTuple):
 
 
 def _read_each_data_dir[T](
-    state: ClusterState, source: RestoreSource, read_file: Callable[[BoltFile], T]
+    state: ClusterState, source: RestoreSource, read_file: Callable[[DatabaseReader], T]
 ) -> list[_DirectoryContent[T]]:
     """Read a few pages of each database that is in use; from its copy on this machine, if there is one."""
     unmanaged = unmanaged_timeline_number(state.facts.values())
@@ -98,11 +95,11 @@ def _read_each_data_dir[T](
             return None
         name = CopyId.of_directory(host.name, directory.path)
         if name in local_databases:
-            with BoltFile(local_databases[name]) as file:
-                content = read_file(file)
+            with DatabaseReader.open(local_databases[name]) as reader:
+                content = read_file(reader)
         elif facts.data_dir.database_bytes:
-            with open_shell(host) as shell, open_remote_database(shell, f"{directory.path}/{MEMBER_DB_PATH}") as file:
-                content = read_file(file)
+            with open_shell(host) as shell, DatabaseReader.open(f"{directory.path}/{MEMBER_DB_PATH}", shell) as reader:
+                content = read_file(reader)
         else:
             return None
         return _DirectoryContent(name, data_dir_timeline_number(directory, facts, unmanaged), content)
@@ -127,18 +124,18 @@ def _read_stores(source: RestoreSource, *, may_download: bool) -> PreviousAuth |
     if newest.id == source.name.snapshot_id:
         in_snapshot = AuthStatus(source.contents.auth_enabled, source.contents.auth_revision)
     elif in_snapshot is None and in_changes is None and may_download:
-        in_snapshot = _read_snapshot(owner, catalogs, newest, read_auth_status)
+        in_snapshot = _read_snapshot(owner, catalogs, newest, DatabaseReader.read_auth_status)
     return select_stored_auth(newest, in_snapshot, in_changes)
 
 
 def _read_snapshot[T](
-    owner: Cluster, catalogs: Sequence[Catalog], entry: CatalogEntry, read_file: Callable[[BoltFile], T]
+    owner: Cluster, catalogs: Sequence[Catalog], entry: CatalogEntry, read_file: Callable[[DatabaseReader], T]
 ) -> T | None:
     emit("info", f"fetching {entry.id}, the newest snapshot, to see who had access")
     with (
         suppress(EtcdFlowsError),
         open_stored_database(owner, catalogs, entry) as database,
-        BoltFile(database.path) as file,
+        DatabaseReader.open(database.path) as reader,
     ):
-        return read_file(file)
+        return read_file(reader)
     return None

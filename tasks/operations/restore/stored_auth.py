@@ -8,8 +8,7 @@ from tasks.base.messages import Message, Options
 from tasks.base.output.progress import emit
 from tasks.base.overrides import Override
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry
-from tasks.data.snapshots.database import Database
-from tasks.data.snapshots.database.contents import read_database_auth
+from tasks.data.snapshots.database import Database, DatabaseReader
 from tasks.data.snapshots.repository import Repository
 from tasks.errors import EtcdFlowsError, Refused, SnapshotDamaged
 from tasks.machines.etcd.members import REFUSING_AUTH, AuthStatus
@@ -27,8 +26,9 @@ def check_file_keeps_auth(
         Refused: The data would open the cluster. If the operator has accepted that, it is only a warning.
     """
     try:
-        if read_database_auth(fetched.path).is_enabled:
-            return
+        with DatabaseReader.open(fetched.path) as reader:
+            if reader.read_auth_status().is_enabled:
+                return
     except SnapshotDamaged:  # it may have been fetched to be salvaged
         return
     newest = find_newest_snapshot(catalogs)

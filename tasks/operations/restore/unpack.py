@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from tasks.base.config.cluster import Host
+from tasks.data.snapshots.database import MemberFiles, PaddedFile
 from tasks.errors import CommandFailed
 from tasks.machines.hosts.kinds import get_host_kind
 from tasks.machines.install.data_dirs import base_data_dir_script, write_record_copy
@@ -14,7 +15,7 @@ from tasks.machines.ssh.scripts import load_script, shell_assignments
 from tasks.machines.ssh.shell import Shell
 from tasks.machines.ssh.transfer import timeout_for_bytes
 from tasks.machines.ssh.upload import SimilarData, push_file
-from tasks.operations.restore.member_files import MemberFiles, PaddedFile, build_member_files
+from tasks.operations.restore.member_files import build_member_files
 from tasks.operations.restore.model import Restore, RestoredData
 from tasks.operations.restore.nearby_data import NearbyData
 from tasks.operations.restore.raft_index import choose_first_index

@@ -20,8 +20,7 @@ from tasks.data.cluster.hashes import (
     get_full_hashes,
     has_equal_hashes,
 )
-from tasks.data.snapshots.capture.remote_database import read_remote_database_revision
-from tasks.data.snapshots.verify.temporary_member import TemporaryMemberFailed, serve_snapshot_temporarily
+from tasks.data.snapshots.database import DatabaseReader
 from tasks.errors import CommandFailed, HealthCheckFailed, Refused, SnapshotDamaged, SnapshotError
 from tasks.machines.etcd.connect import connect_member
 from tasks.machines.etcd.errors import HistoryCompacted
@@ -29,7 +28,7 @@ from tasks.machines.etcd.members import (
     MemberStatus,
     hashkv_timeout,
 )
-from tasks.machines.etcd.startup import MEMBER_DISK_OVERHEAD_BYTES
+from tasks.machines.etcd.startup import MEMBER_DISK_OVERHEAD_BYTES, TemporaryMemberFailed
 from tasks.machines.install.actions import readiness_timeout, wait_until_ready
 from tasks.machines.install.download import fetch_worker_tools
 from tasks.machines.parallel import run_on_hosts
@@ -55,10 +54,8 @@ def run_trial_start(restore: Restore, context: RunContext) -> None:
     needed = (0 if has_started else data.file.digest.bytes) + MEMBER_DISK_OVERHEAD_BYTES * (1 + len(cluster.hosts))
     try:
         with local_scratch_directory(needed=needed) as scratch:
-            database, binaries = restore.excerpt if has_started else data.file.path, fetch_worker_tools(cluster)
             # If the file has a checksum, it was compared or written here.
-            with serve_snapshot_temporarily(database, binaries, scratch, skip_hash_check=True, excerpt=restore.excerpt):
-                pass
+            data.file.check_etcd_starts(fetch_worker_tools(cluster), restore.excerpt, scratch, only_excerpt=has_started)
     except TemporaryMemberFailed, SnapshotDamaged:
         raise
     except SnapshotError as error:
@@ -90,7 +87,8 @@ class CompareRevision:
             Refused: The member has accepted writes until it was stopped.
         """
         try:
-            revision = read_remote_database_revision(shell, self.database)
+            with DatabaseReader.open(self.database, shell) as reader:
+                revision = reader.read_last_revision()
         except CommandFailed, SnapshotDamaged:
             if self.was_running:
                 raise

@@ -26,8 +26,7 @@ from tasks.base.config.etcd import admin_common_names
 from tasks.base.local.scratch import get_scratch_parent, local_scratch_directory
 from tasks.base.messages import Message, Wording
 from tasks.data.snapshots.capture.member import open_snapshot_capture
-from tasks.data.snapshots.database import DatabaseEdits
-from tasks.data.snapshots.database.contents import SECTOR_BYTES, append_checksum, edit_database, read_database_auth
+from tasks.data.snapshots.database import Database, DatabaseEdits, DatabaseReader
 from tasks.errors import EtcdFlowsError, SnapshotError
 from tasks.machines.etcd.connect import ReachableMembers, find_reachable_members
 from tasks.machines.etcd.startup import MEMBER_DISK_OVERHEAD_BYTES
@@ -214,10 +213,8 @@ def _copy_member(
     def upload(path: str, pieces: Iterator[bytes]) -> None:
         with local.open("wb") as file:
             file.writelines(pieces)
-            if path == listing.database_path:  # a snapshot has a checksum at its end
-                file.truncate(file.tell() // SECTOR_BYTES * SECTOR_BYTES)
         if path == listing.database_path:
-            _add_certificate_users(cluster, local)
+            _add_certificate_users(cluster, local, with_checksum=False)
         with local.open("rb") as file:
             sha256 = hashlib.file_digest(file, "sha256").hexdigest()
         push_file(scratch.shell, local, f"{target}/{path}", sha256=sha256, pack=True)
@@ -234,13 +231,15 @@ def _copy_member(
         return _wal_paths(first_listing) <= _wal_paths(list_remote_data_dir(shell, listing.directory))
 
 
-def _add_certificate_users(cluster: Cluster, database: Path) -> None:
+def _add_certificate_users(cluster: Cluster, database: Path, *, with_checksum: bool) -> None:
     """Let the rehearsal's certificates log in to a copy, so that the password is not sent to the drill machine.
 
     Authentication stays enabled: the copies apply entries of their logs, and must all refuse the same ones.
     """
-    if cluster.client_login and read_database_auth(database).is_enabled:
-        edit_database(database, DatabaseEdits(admins=admin_common_names(host.name for host in cluster.hosts)))
+    with DatabaseReader.open(database) as reader:
+        needs_users = cluster.client_login and reader.read_auth_status().is_enabled
+    admins = admin_common_names(host.name for host in cluster.hosts) if needs_users else ()
+    Database.from_file(database).edit(DatabaseEdits(admins=admins), with_checksum=with_checksum)
 
 
 def _wal_paths(listing: DataDirListing) -> set[str]:
@@ -265,8 +264,7 @@ def _open_restored_snapshot(
         file = Path(scratch.directory) / "snapshot.db"
         with open_snapshot_capture(cluster, sources.best_address) as capture:
             capture.save(file)
-        _add_certificate_users(cluster, file)
-        append_checksum(file)
+        _add_certificate_users(cluster, file, with_checksum=True)
         sandbox = SandboxCluster(scratch, single_member, versions, {_LOOPBACK: _LOOPBACK})
         identity_flags = (
             "--initial-cluster",

@@ -9,9 +9,10 @@ import grpc
 import pytest
 
 from tasks.base.config.release import NEWEST_ETCD_VERSIONS
+from tasks.data.snapshots.database.raft_index import raise_raft_index
 from tasks.data.snapshots.replay.member_log import read_member_log
 from tasks.machines.etcd.rpc import import_etcd3
-from tasks.operations.restore.raft_index import compute_first_index, raise_raft_index
+from tasks.operations.restore.raft_index import compute_first_index
 from tests.support.etcd.members import Member, raw_client
 
 pytestmark = pytest.mark.component

@@ -17,6 +17,7 @@ from tasks.base.config.ownership import describe_foreign_control
 from tasks.data.cluster.state import build_cluster_state
 from tasks.data.snapshots.database.contents import DatabaseDigest
 from tasks.data.snapshots.database.excerpt import DatabasePatch
+from tasks.data.snapshots.database.member_files import MemberFiles, PaddedFile
 from tasks.errors import CommandFailed, CommandTimeout, EtcdFlowsError
 from tasks.health.advice.diagnoses import diagnose
 from tasks.health.advice.evidence import Evidence
@@ -34,7 +35,6 @@ from tasks.machines.timelines.record import StateFile
 from tasks.operations.control_plane.phases import DeleteNodes, PullImages
 from tasks.operations.control_plane.prepare import _read_node_facts
 from tasks.operations.monitoring.flow_metrics import edit_remote_file
-from tasks.operations.restore.member_files import MemberFiles, PaddedFile
 from tasks.operations.restore.unpack import PushSnapshot, create_data_dir
 from tasks.operations.restore.verification import CompareRevision
 from tests.support.config import etcd_specs

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from tasks.base.local.scratch import local_scratch_directory
-from tasks.data.snapshots.capture.remote_database import read_remote_database_revision
 from tasks.data.snapshots.database.bolt_file import BoltFile, BoltItem
 from tasks.data.snapshots.database.contents import DatabaseEdits, append_checksum, edit_database, read_database_contents
 from tasks.data.snapshots.database.excerpt import write_excerpt
+from tasks.data.snapshots.database.reader import DatabaseReader
 from tasks.data.snapshots.verify.temporary_member import (
     restore_temporary_data_dir,
     run_temporary_member,
@@ -56,7 +56,8 @@ def test_a_patched_database_has_what_etcdutl_makes_of_the_whole_one(
     member.start()
     for snapshot in save_stages(member, version, tmp_path):
         contents = read_database_contents(snapshot)
-        assert read_remote_database_revision(Shell(local_host()), str(snapshot)) == contents.last_record
+        with DatabaseReader.open(snapshot, Shell(local_host())) as reader:
+            assert reader.read_last_revision() == contents.last_record
         edits = DatabaseEdits(revoke=contents.leases[::2], revision=contents.revision + 1, admins=("operator",))
         with local_scratch_directory(tmp_path) as scratch:
             whole, excerpt = Path(shutil.copy(snapshot, scratch)), write_excerpt(snapshot, scratch)

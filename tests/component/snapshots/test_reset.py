@@ -217,8 +217,8 @@ def test_machines_revoke_only_their_own_leases_also_without_their_records(site: 
     "step",
     [
         "tasks.data.snapshots.capture.upload.sign_manifest",
-        "tasks.operations.backup.earlier_backups.compare_backup_with_earlier_ones",
-        "tasks.operations.backup.earlier_backups.revoke_earlier_witnesses",
+        "tasks.data.copies.new_backup.compare_backup_with_earlier_ones",
+        "tasks.data.copies.new_backup.revoke_earlier_witnesses",
     ],
 )
 def test_the_next_backup_finishes_what_failed_runs_have_left(site: Site, step: str) -> None:

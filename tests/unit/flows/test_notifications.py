@@ -33,11 +33,11 @@ from tasks.base.config.load import load_cluster
 from tasks.base.config.snapshots import SigningSettings
 from tasks.base.output.events import INCIDENT_KINDS, EventName
 from tasks.base.output.incidents import Notification
+from tasks.data.copies.new_backup import compare_new_backup
 from tasks.data.snapshots.format.signing import ensure_signing_key
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import CommandFailed, EtcdFlowsError
 from tasks.machines.plans.model import NoLock, Outcome, RunContext
-from tasks.operations.backup.earlier_backups import compare_new_backup
 from tasks.operations.restore.events import publish_start_and_failure
 from tests.support.ports import free_port
 from tests.support.prefect.recording_run import RecordingRun

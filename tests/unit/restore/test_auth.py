@@ -8,9 +8,9 @@ import pytest
 from tasks.base.config.snapshots import StoreSettings
 from tasks.data.copies.loss import AuthLoss, Loss, RestoredOrigin
 from tasks.data.copies.restore_source import OtherCopies, RestoreSource
-from tasks.data.snapshots.capture.remote_database import open_remote_database
 from tasks.data.snapshots.database.bolt_file import BoltEditor, create_empty_bolt_file
-from tasks.data.snapshots.database.contents import append_checksum, read_auth_status
+from tasks.data.snapshots.database.contents import append_checksum
+from tasks.data.snapshots.database.reader import DatabaseReader
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import Refused, SnapshotDamaged
 from tasks.machines.etcd.members import REFUSING_AUTH, UNUSED_AUTH, AuthStatus
@@ -126,8 +126,8 @@ def test_the_stores_show_it_in_a_manifest_in_the_data_or_in_the_last_changes(tmp
 def test_a_database_on_a_host_shows_it_without_being_copied(tmp_path: Path, other_buckets: int) -> None:
     database = write_database(tmp_path / "db", ON_7, other_buckets)
     with open_shell(local_host(str(tmp_path / "host"))) as shell:
-        with open_remote_database(shell, str(database)) as file:
-            assert read_auth_status(file) == ON_7
+        with DatabaseReader.open(str(database), shell) as reader:
+            assert reader.read_auth_status() == ON_7
         database.write_bytes(bytes(8192))
-        with pytest.raises(SnapshotDamaged), open_remote_database(shell, str(database)) as file:
-            read_auth_status(file)
+        with pytest.raises(SnapshotDamaged), DatabaseReader.open(str(database), shell) as reader:
+            reader.read_auth_status()

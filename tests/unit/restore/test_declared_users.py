@@ -10,12 +10,12 @@ import pytest
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.setting_history import SettingHistory
 from tasks.data.clients.declared_users import diff_users, list_stored_clients
-from tasks.data.clients.stored_users import StoredUsers, encode_auth_buckets, read_stored_users
 from tasks.data.cluster.state import build_cluster_state
 from tasks.data.copies.restore_source import SnapshotChoice
 from tasks.data.snapshots.bundle.current_file import judge_cluster_file
-from tasks.data.snapshots.database.bolt_file import BoltFile, create_empty_bolt_file
+from tasks.data.snapshots.database.bolt_file import create_empty_bolt_file
 from tasks.data.snapshots.database.contents import DatabaseEdits, edit_database, read_database_contents
+from tasks.data.snapshots.database.reader import DatabaseReader, StoredUsers, encode_auth_buckets
 from tasks.machines.etcd.members import UNUSED_AUTH, AuthStatus
 from tasks.machines.etcd.users import AuthSetup
 from tasks.machines.hosts.facts import FileFact
@@ -68,8 +68,8 @@ def restore_data(
         facts[host.name].files[name] = FileFact(name, "file", content=content)
     users = plan_restored_users(build_cluster_state(cluster, facts, {}, {}, (), ()), source, previous)
     edit_database(path, DatabaseEdits(buckets=users.buckets))
-    with BoltFile(path) as file:
-        return read_stored_users(file), "\n".join(map(str, users.notes))
+    with DatabaseReader.open(path) as reader:
+        return reader.read_users(), "\n".join(map(str, users.notes))
 
 
 @pytest.mark.parametrize(
@@ -174,5 +174,5 @@ def test_a_file_from_before_clients_revives_no_removed_client(tmp_path: Path, mo
     monkeypatch.setattr(prepare, "check_source_allowed", lambda *_: None)
     request = RestoreRequest(SnapshotChoice(file=str(path)), (), creates_cluster=True, clone=True)
     restore = prepare.prepare_restore(build_cluster_state(outdated, {}, {}, {}, (), ()), source, request, tmp_path)
-    with BoltFile(restore.excerpt) as file:
-        assert {"app", "guest"} & read_stored_users(file).setup.users.keys() == {"app"}
+    with DatabaseReader.open(restore.excerpt) as reader:
+        assert {"app", "guest"} & reader.read_users().setup.users.keys() == {"app"}

@@ -10,13 +10,13 @@ from unittest.mock import Mock
 import pytest
 
 from tasks.base.config.cluster import Host
+from tasks.data.snapshots.database.member_files import PaddedFile
 from tasks.machines.hosts.kinds.kill_timer import SAFE_TO_KILL_SCRIPT
 from tasks.machines.install.actions import member_wait_script, run_member_wait_script
 from tasks.machines.install.data_dirs import base_data_dir_script
 from tasks.machines.install.liveness import liveness_script
 from tasks.machines.ssh.scripts import SCRIPT_FUNCTIONS, shell_assignments
 from tasks.operations.maintenance.defragment import DefragmentAtStart
-from tasks.operations.restore.member_files import PaddedFile
 from tasks.operations.restore.model import RestoredData
 from tasks.operations.restore.unpack import _CHECK_FREE_SPACE_SCRIPT, pushed_snapshot_path, unpack_snapshot_script
 from tests.lab.system import wait_until

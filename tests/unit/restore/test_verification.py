@@ -14,14 +14,14 @@ from tasks.data.copies.restore_source import SnapshotChoice
 from tasks.data.snapshots.database.bolt_file import BoltEditor
 from tasks.data.snapshots.database.contents import append_checksum
 from tasks.data.snapshots.database.excerpt import DatabasePatch, write_excerpt
-from tasks.data.snapshots.verify.temporary_member import TemporaryMemberFailed
+from tasks.data.snapshots.database.member_files import MemberFiles
 from tasks.errors import CommandFailed, EtcdFlowsError, Refused, SnapshotDamaged
+from tasks.machines.etcd.startup import TemporaryMemberFailed
 from tasks.machines.plans.executor import run_phase
 from tasks.machines.plans.model import HostAction, NoLock, Outcome, RunContext, Step, make_plan
 from tasks.machines.plans.phases import HostPhase
 from tasks.machines.ssh.shell import Shell, close_all_connections
 from tasks.operations.restore import verification
-from tasks.operations.restore.member_files import MemberFiles
 from tasks.operations.restore.model import RestoredData
 from tasks.operations.restore.unpack import PushSnapshot, create_data_dir, pushed_snapshot_path
 from tasks.operations.restore.verification import CompareRevision

@@ -5,14 +5,13 @@ from pathlib import Path
 import pytest
 
 from tasks.data.snapshots.verify.temporary_member import (
-    TemporaryMemberFailed,
     etcdutl_restore_error,
     parse_etcdutl_status,
     temporary_member_start_error,
     verify_database_pages,
 )
 from tasks.errors import SnapshotDamaged, SnapshotError
-from tasks.machines.etcd.startup import temporary_member_timeout
+from tasks.machines.etcd.startup import TemporaryMemberFailed, temporary_member_timeout
 from tasks.machines.releases.etcd_tools import LocalEtcdBinaries
 
 

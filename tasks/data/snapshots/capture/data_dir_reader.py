@@ -29,10 +29,10 @@ from tasks.data.snapshots.replay.log_tail import LogTail
 from tasks.data.snapshots.replay.member_log import MemberLog, read_member_log
 from tasks.data.snapshots.replay.scratch_member import replay_log
 from tasks.data.snapshots.replay.selection import RAFT_BUCKETS, Buckets, Replay, select_all_entries, select_entries
-from tasks.data.snapshots.verify.temporary_member import TemporaryMemberFailed, verify_database_pages
+from tasks.data.snapshots.verify.temporary_member import verify_database_pages
 from tasks.errors import EtcdFlowsError, HostError, SnapshotDamaged, SnapshotError
 from tasks.machines.etcd.members import AuthStatus
-from tasks.machines.etcd.startup import MEMBER_DISK_OVERHEAD_BYTES
+from tasks.machines.etcd.startup import MEMBER_DISK_OVERHEAD_BYTES, TemporaryMemberFailed
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.install.binaries import installed_etcd_version
 from tasks.machines.install.data_dir_listing import DataDirListing, list_local_data_dir, list_remote_data_dir

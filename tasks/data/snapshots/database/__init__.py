@@ -1,26 +1,42 @@
 """A database file on this machine, wherever it is from. Code outside the engine imports only the names below."""
 
+lazy from tasks.data.snapshots.database.bolt_file import describe_header_damage
 lazy from tasks.data.snapshots.database.contents import (
+    K8S_ENCRYPTED_PREFIX_REGEX,
     DatabaseContents,
     DatabaseEdits,
     DatabaseLease,
     PasswordUser,
     SalvageVerdict,
+    describe_salvage,
 )
 lazy from tasks.data.snapshots.database.file import Database
+lazy from tasks.data.snapshots.database.member_files import MemberFiles, PaddedFile, restore_excerpt
+lazy from tasks.data.snapshots.database.reader import DatabaseReader, StoredUsers, encode_auth_buckets
 lazy from tasks.data.snapshots.salvage.index import Doubt
 lazy from tasks.data.snapshots.salvage.snapshot import salvage_database
+lazy from tasks.data.snapshots.salvage.source import open_salvage_source
 lazy from tasks.data.snapshots.salvage.verdict import Origin, Risk
 
 __all__ = [
+    "K8S_ENCRYPTED_PREFIX_REGEX",
     "Database",
     "DatabaseContents",
     "DatabaseEdits",
     "DatabaseLease",
+    "DatabaseReader",
     "Doubt",
+    "MemberFiles",
     "Origin",
+    "PaddedFile",
     "PasswordUser",
     "Risk",
     "SalvageVerdict",
+    "StoredUsers",
+    "describe_header_damage",
+    "describe_salvage",
+    "encode_auth_buckets",
+    "open_salvage_source",
+    "restore_excerpt",
     "salvage_database",
 ]

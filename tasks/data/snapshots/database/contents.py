@@ -295,14 +295,8 @@ def _encode_root_user(name: bytes, password_hash: bytes) -> bytes:
     return bytes(User(name=name, roles=[b"root"], **credentials).SerializeToString())
 
 
-def read_database_auth(path: Path) -> AuthStatus:
-    """Read whether a database has authentication enabled, and the revision of its users and roles."""
-    with BoltFile(path) as file:
-        return read_auth_status(file)
-
-
 def read_auth_status(file: BoltFile) -> AuthStatus:
-    """Like :func:`read_database_auth`, for a file that is open."""
+    """Read whether a database has authentication enabled, and the revision of its users and roles."""
     auth = dict(file.items(b"auth"))
     return AuthStatus(auth.get(b"authEnabled") == b"\x01", _decode_uint64(auth.get(b"authRevision")))
 
@@ -318,7 +312,7 @@ def disable_auth_and_nospace(path: Path) -> bool:
     """
     with BoltFile(path) as file:
         has_only_nospace_alarm = {kind for _, kind in _read_alarms(file)} == {"NOSPACE"}
-    edits = DatabaseEdits(clear_alarms=has_only_nospace_alarm, disable_auth=read_database_auth(path).is_enabled)
+        edits = DatabaseEdits(clear_alarms=has_only_nospace_alarm, disable_auth=read_auth_status(file).is_enabled)
     if edits:
         edit_database(path, edits)
     return bool(edits)

@@ -1,5 +1,6 @@
 """One type for a database file on this machine, whether it is from a store, a member, a data directory or a file."""
 
+import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
@@ -18,12 +19,21 @@ from tasks.data.snapshots.database.contents import (
     SECTOR_BYTES,
     DatabaseContents,
     DatabaseDigest,
+    DatabaseEdits,
     SnapshotHasher,
+    append_checksum,
+    edit_database,
     read_database_contents,
 )
+from tasks.data.snapshots.database.excerpt import write_excerpt
 from tasks.data.snapshots.database.unpacking import detect_file_format, not_a_database_error
 from tasks.data.snapshots.replay.log_tail import LogTail
-from tasks.data.snapshots.verify.temporary_member import serve_snapshot_temporarily, verify_database_pages
+from tasks.data.snapshots.verify.temporary_member import (
+    restore_temporary_data_dir,
+    run_temporary_member,
+    serve_snapshot_temporarily,
+    verify_database_pages,
+)
 from tasks.errors import InputError, SnapshotDamaged
 from tasks.machines.etcd.members import HashKV
 from tasks.machines.install.data_dir_listing import DataDirListing
@@ -31,6 +41,7 @@ from tasks.machines.install.download import fetch_worker_tools
 from tasks.machines.parallel import ContextThreadPool
 from tasks.machines.releases.etcd_tools import LocalEtcdBinaries
 from tasks.machines.timelines.record import Timeline
+lazy from tasks.data.snapshots.segments.rebuild import write_compacted_copy
 lazy from tasks.machines.etcd.client import EtcdClient
 
 #: Why a data directory gave only a part of its writes. ``no-database``: the log is not that of the database.
@@ -150,6 +161,50 @@ class Database:
             serve_snapshot_temporarily(self.path, tools, scratch, skip_hash_check=True, bump=bump) as client,
         ):
             yield client
+
+    @contextmanager
+    def serve_and_remove(self, tools: LocalEtcdBinaries) -> Iterator[tuple[EtcdClient, int]]:
+        """Like :meth:`serve`, but check its pages first, and free up the space of the file, in whose directory it runs.
+
+        Yields:
+            The client, and the revision to read at: leases expire in this member, too, which deletes keys.
+        """
+        status, data_dir = verify_database_pages(self.path, tools), self.path.with_name("member")
+        restore_temporary_data_dir(self.path, tools, data_dir, skip_hash_check=not self.digest.has_trailer)
+        self.path.unlink()
+        with run_temporary_member(data_dir, tools) as client:
+            yield client, status.get_own_revision(client.hash_kv())
+
+    def check_etcd_starts(self, tools: LocalEtcdBinaries, excerpt: Path, scratch: Path, *, only_excerpt: bool) -> None:
+        """Start etcd on a copy that has the edits of an excerpt, or only on that. The checksum is not compared.
+
+        Raises:
+            TemporaryMemberFailed, SnapshotDamaged: etcd can't use the data.
+            SnapshotError: This machine has failed.
+        """
+        path = excerpt if only_excerpt else self.path
+        with serve_snapshot_temporarily(path, tools, scratch, skip_hash_check=True, excerpt=excerpt):
+            pass
+
+    def write_without_history(self, target: Path) -> Database:
+        """Write a copy with only the newest record of each key; the target may be its own path."""
+        write_compacted_copy(self.path, target)
+        return Database(self.name, target, self.taken_at, known_digest=append_checksum(target))
+
+    def write_edited_excerpt(self, edits: DatabaseEdits, scratch: Path) -> Path:
+        """Leave the file as it is, and edit its :mod:`.excerpt` below a private directory; returns that."""
+        excerpt = write_excerpt(self.path, scratch)
+        edit_database(excerpt, edits)
+        return excerpt
+
+    def edit(self, edits: DatabaseEdits, *, with_checksum: bool) -> None:
+        """Change the file in place, and let it end with etcd's checksum or without. This object is outdated then."""
+        if edits:
+            edit_database(self.path, edits)
+        if with_checksum:
+            append_checksum(self.path)
+        else:
+            os.truncate(self.path, self.path.stat().st_size // SECTOR_BYTES * SECTOR_BYTES)
 
     def compute_hash_like(self, cluster: Cluster, other_hash: HashKV) -> HashKV:
         """Hash it so that it can be compared with a copy that may have been compacted further, as a busy cluster is.

@@ -22,8 +22,9 @@ from tasks.data.snapshots.salvage.pages import DamagedFile
 from tasks.data.snapshots.salvage.reading import Reading, read_database, read_state
 from tasks.data.snapshots.salvage.verdict import Replayed
 from tasks.data.snapshots.salvage.writing import UNCHANGED_STATE, write_database
-from tasks.data.snapshots.verify.temporary_member import TemporaryMemberFailed, verify_database_pages
+from tasks.data.snapshots.verify.temporary_member import verify_database_pages
 from tasks.errors import ReleaseError, SnapshotDamaged, SnapshotError
+from tasks.machines.etcd.startup import TemporaryMemberFailed
 from tasks.machines.releases.etcd_tools import LocalEtcdBinaries, ensure_local_etcd_binaries
 from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS, minor_version_of
 

@@ -40,6 +40,7 @@ from tasks.data.snapshots.format.marks import VerifiedContents
 from tasks.errors import HostError, SnapshotDamaged, SnapshotError
 from tasks.machines.etcd.members import HashKV, last_error_line
 from tasks.machines.etcd.startup import (
+    TemporaryMemberFailed,
     temporary_member_timeout,
 )
 from tasks.machines.hosts.data_dir_files import MEMBER_DB_PATH
@@ -318,10 +319,6 @@ def _has_leader(socket: Path) -> bool:
         return False
 
 
-class TemporaryMemberFailed(SnapshotError):
-    """etcd can't use the data that it was started on, and has exited."""
-
-
 def temporary_member_start_error(log: str, code: int | None, seconds: float) -> SnapshotError:
     """The error for a member that exited with a code, or did not respond within some seconds."""
     reason, what = find_failure_in_log(log) or last_error_line(log), "etcd, started on a copy of the data, "
@@ -380,9 +377,7 @@ def inspect_snapshot_file(
 
 def inspect_temporary_member(client: EtcdClient, status: EtcdutlSnapshotStatus, at: int = 0) -> SnapshotInspection:
     """Get the contents of a member that was started from a snapshot, at the snapshot's own revision."""
-    newest = client.hash_kv()
-    # The newest key in the file may be older than a compaction; leases that expire in the member write newer keys.
-    revision = max(status.revision, newest.compact_revision, 1)
+    revision = status.get_own_revision(client.hash_kv())
     hashkv = client.hash_kv(revision)
     return SnapshotInspection(
         revision=revision,
@@ -399,6 +394,11 @@ class EtcdutlSnapshotStatus:
 
     revision: int
     storage_version: str
+
+    def get_own_revision(self, member_hash: HashKV) -> int:
+        """Return the file's revision, given any hash of a member that was started from it."""
+        # The newest key in the file may be older than a compaction; leases that expire in the member write newer keys.
+        return max(self.revision, member_hash.compact_revision, 1)
 
 
 def verify_database_pages(database: Path, tools: LocalEtcdBinaries) -> EtcdutlSnapshotStatus:

@@ -10,7 +10,6 @@ from typing import IO, override
 from tasks.base.local.scratch import get_scratch_parent
 from tasks.base.untrusted_input import translate_parse_errors
 from tasks.data.snapshots.database.bolt_file import META_PAGES_BYTES, BoltFile, BoltPage
-from tasks.data.snapshots.segments.files import parse_record_revision
 from tasks.errors import SnapshotDamaged, SnapshotError
 from tasks.machines.ssh.download import read_file_range
 from tasks.machines.ssh.shell import Shell
@@ -22,21 +21,15 @@ _READ_BYTES = 64 << 10
 _MAX_REQUESTS = 64
 
 
-def read_remote_database_revision(shell: Shell, database: str) -> int:
-    """Read the revision of the newest record in the database of a stopped member; 0 if it has none.
+@contextmanager
+def open_remote_database(shell: Shell, database: str) -> Iterator[BoltFile]:
+    """Open a database to read a few of its pages.
 
     Raises:
-        SnapshotDamaged: The file is not an etcd database, or a page on the way to that record is damaged.
+        SnapshotDamaged: The file is not an etcd database, or a page that is read is damaged.
         HostError: The file can't be read, or the host has failed.
         SnapshotError: This machine has no space for a few pages.
     """
-    with open_remote_database(shell, database) as file:
-        return parse_record_revision(file.last_key(b"key"))
-
-
-@contextmanager
-def open_remote_database(shell: Shell, database: str) -> Iterator[BoltFile]:
-    """Open a database to read a few of its pages; errors are those of :func:`read_remote_database_revision`."""
     quoted = shlex.quote(database)
     script = f"stat -L -c %s -- {quoted}\nread_file {quoted} count={META_PAGES_BYTES}"
     output = TransferRetryPolicy().run(lambda: shell.run(script, what=f"reading {database}"))

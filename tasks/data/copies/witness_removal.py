@@ -9,7 +9,7 @@ from contextlib import suppress
 
 from tasks.base.messages import Message
 from tasks.base.output.progress import emit
-from tasks.data.copies import CopySurvey
+from tasks.data.copies.survey import CopySurvey
 from tasks.data.copies.witnesses import list_witnesses
 from tasks.data.snapshots.capture.witness_records import WitnessRecord
 from tasks.data.snapshots.catalog import Catalog
