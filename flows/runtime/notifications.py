@@ -26,7 +26,7 @@ from tasks.base.run import current_run
 from tasks.errors import EtcdFlowsError, to_single_line
 lazy from tasks.base.notifications.sending import send_notification
 
-#: A run that waits for approval. If it applies its plan, the announcement of its result is the end.
+#: A run that waits for approval.
 APPROVAL_KIND = IncidentKind(
     "An etcd-flows run is waiting for approval", "An etcd-flows run no longer waits for approval", "critical"
 )
@@ -70,10 +70,8 @@ def _announce(cluster: Cluster, options: FlowOptions, blocks: Iterable[Block], *
         to_single_line(f"Requested by {requester}: {reason}" if reason else f"Requested by {requester}"),
         to_single_line(f"Approved by {run.approval}") if run.approval else "",
     ]
-    title = f"{_ANNOUNCED_FLOWS[flow]} {'has failed' if has_failed else 'is complete'}"
-    kind = APPROVAL_KIND._replace(end_title=title, severity="critical" if has_failed else "info")
-    if has_failed:  # it stays open, under its own name
-        kind = kind._replace(title=title)
+    name = _ANNOUNCED_FLOWS[flow]  # a failure stays open until a run is complete
+    kind = IncidentKind(f"{name} has failed", f"{name} is complete", "critical" if has_failed else "info")
     text = "\n".join(map(str, filter(None, lines)))
     news = News(cluster.name, IncidentKey("notice", flow), kind, text, is_end=not has_failed, is_announcement=True)
     run.report_news(news)

@@ -145,7 +145,7 @@ def test_a_repair_waits_for_approval_and_ends_if_the_fault_has_gone(service: Ser
     assert len(service.list_repairs()) == 2
 
     bodies = {name: sorted(message["body"] for message in hook.bodies) for name, hook in service.webhooks.items()}
-    assert len(bodies["real"]) == 10, "three faults, two plans, two replacements, and three ends"
+    assert len(bodies["real"]) == 11, "three faults, two plans, two replacements, and four ends"
     assert bodies == {"real": bodies["real"], "all": bodies["real"], "other": []}
 
     deployment = site.request("/deployments/name/replace-member/replace-member")

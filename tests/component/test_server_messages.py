@@ -31,7 +31,7 @@ from flows.runtime.prefect import incidents, server_messages
 from flows.runtime.prefect.message_queue import SharedQueue, deliver_shared_messages
 from tasks.base.config.load import load_cluster
 from tasks.base.output.events import make_fault
-from tasks.base.output.incidents import CheckResults, IncidentKey, News
+from tasks.base.output.incidents import CheckResults, IncidentKey, IncidentKind, News
 from tests.support.prefect.webhooks import Webhook
 
 steady, flaky, pager, notified, file = Webhook(), Webhook(), Webhook(), Webhook(), Path(sys.argv[1])
@@ -113,11 +113,16 @@ with get_client(sync_client=True) as client:
     client.set_flow_run_state(waiting.id, Cancelled(name="Rejected", message="rejected by bob"), force=True)
     for _ in range(2):
         incidents.close_ended_approvals(client, cluster)
+    approved = str(client.create_flow_run_from_deployment(deployment, state=Pending()).id)
+    result = news._replace(kind=IncidentKind("failed", "complete"), text="done", is_end=True, is_announcement=True)
+    for notice in (news, result):
+        incidents.publish_notice(client, notice, cluster, approved)
     assert deliver(cluster) == 0
 
-assert "is Rejected: rejected by bob" in flaky.bodies[-1]["body"]
-assert list_actions(APPROVAL_KIND.title) == list_actions("An etcd cluster") == ["trigger", "resolve"], pager.bodies
-assert flaky.bodies[4:] == steady.bodies[4:] and len(steady.bodies) == 8, (flaky.bodies, steady.bodies)
+assert "is Rejected: rejected by bob" in flaky.bodies[7]["body"]
+assert list_actions("An etcd cluster") == ["trigger", "resolve"], pager.bodies
+assert list_actions(APPROVAL_KIND.title) == 2 * ["trigger", "resolve"], pager.bodies
+assert flaky.bodies[4:] == steady.bodies[4:] and len(steady.bodies) == 11, (flaky.bodies, steady.bodies)
 assert [message["body"] for message in notified.bodies] == [message["body"] for message in flaky.bodies]
 assert notified.bodies[4]["subject"] == "An etcd cluster is unhealthy", notified.bodies
 """

@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from deployments.cli.commands.test_receivers import ReceiverTestReport
 from flows.declarations.backups import DisasterRestore
 from flows.declarations.clusters import CheckCluster
 from flows.runtime.heartbeat import call_heartbeats
-from flows.runtime.notifications import notify_at_end
+from flows.runtime.notifications import announce_report, notify_at_end
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.current_cluster import use_cluster
 from tasks.base.config.load import load_cluster
@@ -203,3 +204,8 @@ def test_only_a_restore_that_has_applied_its_plan_announces_its_failure(
     assert message["subject"] == "A restore of an etcd cluster has failed (prod-a, disaster-restore)"
     assert "etcd did not stop" in message["body"]
     assert message["body"].endswith("Requested by alice: disks lost")
+
+    with Run() as run, notify_at_end(cluster, restore):
+        run.changed |= {"members"}
+        announce_report(cluster, restore, ReceiverTestReport(cluster="prod-a", accepted=[], errors=[]))  # any report
+    assert [(body["id"], body["status"]) for body in site.pager.bodies[1:]] == [(message["id"], "resolved")]

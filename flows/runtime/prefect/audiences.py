@@ -6,6 +6,7 @@ a variable is too small for the clusters of one.
 """
 
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from itertools import count
 from typing import Any, Literal
 from urllib.parse import quote
@@ -14,7 +15,7 @@ from uuid import UUID
 from prefect.blocks.core import Block
 from prefect.client.orchestration import SyncPrefectClient
 from prefect.events.schemas.automations import Automation, AutomationCore
-from pydantic import BaseModel
+from pydantic import BaseModel, ValidationError
 
 from tasks.base.notifications.sending import NotAccepted, Request, format_slack_text, post_request
 from tasks.base.output.incidents import NOTIFY_RECEIVER, Notification
@@ -88,8 +89,12 @@ def read_automations(client: SyncPrefectClient) -> Iterator[Automation]:
 
 def list_audiences(automations: Iterable[AutomationCore]) -> list[Audience]:
     """Return those that these automations have noted."""
-    notes = (automation.description.partition("\n")[0].partition(AUDIENCE_MARK)[2] for automation in automations)
-    return [Audience.model_validate_json(note) for note in notes if note.startswith("{")]
+    audiences = []
+    for automation in automations:
+        note = automation.description.partition("\n")[0].partition(AUDIENCE_MARK)[2]
+        with suppress(ValidationError):  # it has none, or was edited in the UI
+            audiences.append(Audience.model_validate_json(note))
+    return audiences
 
 
 def send_through_block(audience: Audience, message: Notification) -> None:

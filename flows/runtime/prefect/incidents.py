@@ -63,33 +63,34 @@ def publish_notice(client: SyncPrefectClient, news: News, cluster: Cluster | Non
 
     The waiting is an incident, whose causes are the ids of the runs: no code of a run executes when it is rejected.
     """
+    if cluster and news.is_announcement:
+        close_ended_approvals(client, cluster, applied_run_id=run_id)
     publish_news(client, "notice", news, cluster)
-    if news.is_announcement and not news.is_end:  # a failure has another id
-        return
-    earlier = [incident for incident in read_incidents(client, news.cluster) if incident.key == news.key]
-    run_ids = {cause for incident in earlier for cause in incident.causes}
-    run_ids, now = run_ids - {run_id} if news.is_end else run_ids | {run_id}, datetime.now(UTC)
-    incident = OpenIncident(
-        cluster=news.cluster,
-        key=news.key,
-        kind=earlier[0].kind if earlier else news.kind,
-        summary="a plan waits for approval",
-        opened=now,
-        reported=now,
-        causes=tuple(sorted(run_ids)),
-    )
-    _store_incident(client, incident, is_end=not run_ids)
+    if not news.is_announcement:
+        earlier = (incident for incident in read_incidents(client, news.cluster) if incident.key == news.key)
+        run_ids, now = {run_id, *(cause for incident in earlier for cause in incident.causes)}, datetime.now(UTC)
+        incident = OpenIncident(
+            cluster=news.cluster,
+            key=news.key,
+            kind=news.kind,
+            summary="a plan waits for approval",
+            opened=now,
+            reported=now,
+            causes=tuple(run_ids),
+        )
+        _store_incident(client, incident, is_end=False)
 
 
-def close_ended_approvals(client: SyncPrefectClient, cluster: Cluster) -> None:
-    """End each incident about approvals whose runs have all ended, in whatever way."""
+def close_ended_approvals(client: SyncPrefectClient, cluster: Cluster, applied_run_id: str = "") -> None:
+    """End each incident about approvals whose runs have all ended, in whatever way; or have applied their plan."""
     for incident in read_incidents(client, cluster.name):
         if incident.key.event != "notice":
             continue
         runs = client.read_flow_runs(flow_run_filter=FlowRunFilter.model_validate({"id": {"any_": incident.causes}}))
-        states = {run.id: run.state for run in runs if run.state}
+        states = {run.id: run.state for run in runs if run.state and str(run.id) != applied_run_id}
         if all(state.is_final() for state in states.values()):
-            ends = (f"Run {run_id} is {state.name}: {state.message or ''}" for run_id, state in states.items())
+            ends = [f"Run {run_id} is {state.name}: {state.message or ''}" for run_id, state in states.items()]
+            ends += [f"Run {applied_run_id} was approved."] if applied_run_id in incident.causes else []
             lines = [f"{cluster.name}: {incident.key.check} no longer waits for approval."]
             text = "\n".join([*lines, *(end.partition("\n")[0].removesuffix(": ") for end in ends)])
             publish_news(client, "notice", News(cluster.name, incident.key, incident.kind, text, is_end=True), cluster)

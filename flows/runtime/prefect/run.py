@@ -196,7 +196,7 @@ class PrefectRun(Run, OverviewWriter):
 
         def request_and_deliver(client: SyncPrefectClient) -> None:
             if self.deployed:  # what the watcher does, where there is one; it must not keep the request from being made
-                with suppress(httpx.HTTPError, PrefectException, ValueError):
+                with suppress(Exception):
                     queue_server_messages(client)
                     if self.cluster:
                         close_ended_approvals(client, self.cluster)

@@ -14,7 +14,7 @@ from prefect.client.orchestration import SyncPrefectClient
 from prefect.events import Event
 from prefect.events.filters import EventFilter
 from prefect.exceptions import ObjectNotFound
-from pydantic import BaseModel
+from pydantic import BaseModel, ValidationError
 lazy from prefect.server.utilities.user_templates import render_user_template_sync
 
 from flows.runtime.prefect.audiences import Audience, list_audiences, read_automations
@@ -74,7 +74,7 @@ def _queue_new(client: SyncPrefectClient) -> bool:
         if now - firing.occurred < _STORAGE_TIME:
             return False
         if note := notes.get(firing.resource.name or ""):
-            with suppress(ObjectNotFound):  # its run was deleted
+            with suppress(ObjectNotFound, ValidationError):  # its run was deleted, or its description edited
                 message = _render(client, firing, ServerMessage.model_validate_json(note))
                 addressees = [
                     item for item in audiences if item.wants(message.notification) and message.find_queue(item)
