@@ -16,7 +16,7 @@ from flows.declarations.backups import ContinuousBackup
 from flows.reports.continuous_backup import ContinuousBackupReport
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.base.config.cluster import Cluster
-from tasks.data.snapshots.segments.packing import pack_changes
+from tasks.data.snapshots import pack_changes
 from tasks.operations.backup.continuous import ChangeRecorder, renew_base_snapshot, store_changes
 
 

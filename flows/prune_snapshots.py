@@ -15,7 +15,7 @@ from flows.runtime.cluster_flow import cluster_flow
 from tasks.base.config.cluster import Cluster
 from tasks.base.overrides import Override
 from tasks.base.run import task
-from tasks.data.snapshots.repository import Repository
+from tasks.data.snapshots import Repository
 from tasks.operations.backup.pruning import remove_old_snapshots, review_stores
 from tasks.operations.monitoring.publishing import publish_metrics
 

@@ -23,8 +23,7 @@ from tasks.base.output.progress import emit
 from tasks.base.run import current_run, task
 from tasks.data.copies import list_reported_lost_keys
 from tasks.data.kubernetes.stored_keys import expects_stored_keys, verify_stored_keys
-from tasks.data.snapshots.catalog import CatalogEntry
-from tasks.data.snapshots.repository import Repository
+from tasks.data.snapshots import CatalogEntry, Repository
 from tasks.data.snapshots.verify import Drill, DrillOutcome, list_recorded_drills, record_drill, record_drill_errors
 from tasks.errors import DecryptionError, SnapshotDamaged, StoreCorrupt
 from tasks.operations.backup.drill import choose_drill_state, publish_drill_errors, publish_drill_result

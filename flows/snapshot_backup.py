@@ -27,8 +27,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.overrides import Override
 from tasks.data.cluster.authority import recover_ca_if_missing
 from tasks.data.cluster.outdated_file import read_store_histories, warn_if_outdated
-from tasks.data.snapshots.bundle.current_file import judge_cluster_file
-from tasks.data.snapshots.repository import Repository
+from tasks.data.snapshots import Repository, judge_cluster_file
 from tasks.health.checks.next_backup import note_refused_backup
 from tasks.machines.hosts.history_file import read_host_histories
 from tasks.machines.plans.model import Plan, Stage, make_plan

@@ -22,7 +22,7 @@ from flows.runtime.cluster_flow import cluster_flow
 from tasks.base.config.cluster import Cluster
 from tasks.base.local.state_dir import cluster_state_dir, hold_local_command_lock
 from tasks.data.copies import find_snapshot
-from tasks.data.snapshots.repository import Repository
+from tasks.data.snapshots import Repository
 from tasks.data.snapshots.verify import VerificationRun, verify_copies
 from tasks.operations.backup.verification import (
     add_known_damage,

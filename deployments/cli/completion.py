@@ -8,7 +8,7 @@ from click.shell_completion import CompletionItem
 from deployments.cli.cluster_files import use_cluster_file
 from tasks.base.config.cluster import Cluster
 from tasks.base.output.units import format_age
-from tasks.data.snapshots.repository import open_repository
+from tasks.data.snapshots import open_repository
 from tasks.errors import EtcdFlowsError
 
 

@@ -15,7 +15,7 @@ from tasks.base.config.ownership import describe_foreign_control
 from tasks.base.config.secrets import SecretRef, resolve_secret
 from tasks.base.local.git_ignore import add_to_gitignore
 from tasks.base.local.output_files import OutputFile, write_output_files
-from tasks.data.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
+from tasks.data.snapshots import DecryptionKeys, EncryptionKeys
 from tasks.errors import InputError, Refused
 
 

@@ -11,7 +11,7 @@ from tasks.base.findings import Finding
 from tasks.data.cluster.authority import find_ca_fingerprints, list_snapshots_with_ca
 from tasks.data.cluster.needs import check_needs, collect_error
 from tasks.data.cluster.state import ClusterState, build_cluster_state
-from tasks.data.snapshots.keyring import Keyring
+from tasks.data.snapshots import Keyring
 from tasks.errors import EtcdFlowsError, MultipleErrors
 from tasks.health.advice.steps import JOIN_FLOWS
 from tasks.health.model import Check

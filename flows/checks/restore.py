@@ -10,8 +10,7 @@ from tasks.base.overrides import Override
 from tasks.data.cluster.needs import check_any_store_writable, collect_error
 from tasks.data.cluster.quorum import Quorum
 from tasks.data.cluster.state import ClusterState
-from tasks.data.snapshots.catalog import Catalog
-from tasks.data.snapshots.keyring import Keyring
+from tasks.data.snapshots import Catalog, Keyring
 from tasks.health.model import Check
 from tasks.health.observe import Observation, cluster_with_stores, healthy_state
 from tasks.machines.releases.etcd_tools import locate_etcd_release

@@ -10,7 +10,7 @@ from tasks.base.output.promises import IS_BACKED_UP
 from tasks.data.copies.mass_removal import describe_mass_expiry, describe_mass_removal
 from tasks.data.copies.retention import list_retention_candidates
 from tasks.data.copies.retention_rules import decide_retention
-from tasks.data.snapshots.catalog import Catalog
+from tasks.data.snapshots import Catalog
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.errors import StoreError
 from tasks.health.model import Check

@@ -12,9 +12,7 @@ from tasks.base.output.blocks import Block, Headline, Notes, Table, Text, Tone
 from tasks.base.output.report import RenderOnly, Report, ReportPart, Seconds
 from tasks.base.output.units import format_duration, format_size
 from tasks.data.copies.retention_rules import KEPT_FOR_ITS_REASON
-from tasks.data.snapshots.capture.upload import CompletedBackup
-from tasks.data.snapshots.format.manifest import Manifest
-from tasks.data.snapshots.format.marks import VerificationLevel
+from tasks.data.snapshots import CompletedBackup, Manifest, VerificationLevel
 from tasks.health.checks.keys import decryption_findings
 from tasks.machines.etcd.connect import CaptureMethod, get_capture_method
 from tasks.machines.plans.model import Plan

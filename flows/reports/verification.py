@@ -7,7 +7,7 @@ from tasks.base.messages import Message, Wording
 from tasks.base.output.blocks import Block, Headline, Notes, Table, Text
 from tasks.base.output.report import RenderOnly, Report, ReportPart, Seconds
 from tasks.base.output.units import format_duration, format_size
-from tasks.data.snapshots.format.marks import VerifiedContents
+from tasks.data.snapshots import VerifiedContents
 from tasks.data.snapshots.verify import CopyVerification, VerificationRun
 
 

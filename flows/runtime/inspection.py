@@ -10,7 +10,7 @@ from tasks.base.run import task
 from tasks.data.cluster.facts import gather_facts
 from tasks.data.cluster.inspect import inspect_members
 from tasks.data.cluster.member_status import get_member_reports
-from tasks.data.snapshots.catalog import Catalog
+from tasks.data.snapshots import Catalog
 from tasks.health.advice.evidence import Evidence, NewestBackup
 from tasks.health.advice.failed_runs import read_failed_runs
 from tasks.health.advice.live import add_cause_of_full_database, add_lock_owner, look_closer

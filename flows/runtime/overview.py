@@ -14,8 +14,7 @@ from tasks.base.output.incidents import CheckResults
 from tasks.base.output.next_steps import render_steps
 from tasks.base.output.promises import Promise, summarize_promises
 from tasks.base.run import current_run, task
-from tasks.data.snapshots.catalog import Catalog
-from tasks.data.snapshots.repository import open_repository
+from tasks.data.snapshots import Catalog, open_repository
 from tasks.errors import EtcdFlowsError, InputError, LockHeld, Refused, to_single_line
 from tasks.health.advice.evidence import NewestBackup
 from tasks.health.advice.model import Advice

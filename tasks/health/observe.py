@@ -10,7 +10,7 @@ from typing import Any
 from tasks.base.config.cluster import Cluster, Host
 from tasks.base.findings import Finding
 from tasks.data.cluster.state import ClusterState
-from tasks.data.snapshots.catalog import Catalog
+from tasks.data.snapshots import Catalog
 from tasks.errors import EtcdFlowsError
 from tasks.health.advice.diagnoses import diagnose
 from tasks.health.advice.evidence import Evidence

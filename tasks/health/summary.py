@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 from typing import NamedTuple
 
 from tasks.data.copies import find_snapshot
-from tasks.data.snapshots.catalog import Catalog, CatalogEntry
+from tasks.data.snapshots import Catalog, CatalogEntry
 from tasks.data.snapshots.verify import DrillRecord, list_recorded_drills
 from tasks.errors import EtcdFlowsError
 from tasks.health.checks.application_certificates import read_application_certificates

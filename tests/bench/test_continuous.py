@@ -16,8 +16,8 @@ from pathlib import Path
 from statistics import median, quantiles
 from typing import Any
 
-from tasks.data.snapshots.capture.change_watcher import ChangeWatcher
-from tasks.data.snapshots.catalog import CatalogEntry, extend_entry_to_last_change
+from tasks.data.snapshots import CatalogEntry, ChangeWatcher
+from tasks.data.snapshots.catalog import extend_entry_to_last_change
 from tasks.data.snapshots.download.fetch import download_snapshot
 from tasks.data.snapshots.format.codec import SnapshotCodec, compress_and_encrypt
 from tasks.data.snapshots.stores.directory import DirectoryStore

@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 
-from tasks.data.snapshots.catalog import CatalogEntry, read_catalog
+from tasks.data.snapshots import CatalogEntry
+from tasks.data.snapshots.catalog import read_catalog
 from tasks.data.snapshots.download.fetch import download_snapshot
 from tasks.data.snapshots.format.signing import load_trusted_public_keys
 from tasks.data.snapshots.stores.base import SnapshotStore

@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from tasks.base.config.load import load_cluster
-from tasks.data.snapshots.repository import open_repository
+from tasks.data.snapshots import open_repository
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import wait_until

@@ -13,12 +13,11 @@ import pytest
 
 from tasks.data.copies.change_retention import find_segments_before_base
 from tasks.data.copies.latest import find_latest_stored_state, find_snapshot
-from tasks.data.snapshots.catalog import Catalog, CatalogEntry
+from tasks.data.snapshots import Catalog, CatalogEntry, ChangeSegment
 from tasks.data.snapshots.catalog.status import BackupStatus
 from tasks.data.snapshots.database.contents import DatabaseContents, DatabaseLease
 from tasks.data.snapshots.repository import newest_stored_time
 from tasks.data.snapshots.segments.chains import SegmentIndex
-from tasks.data.snapshots.segments.files import ChangeSegment
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.operations.backup.resume_point import find_outdated_base_snapshot, find_resume_point
 from tasks.operations.backup.snapshot_tables import summarize_catalog

@@ -34,7 +34,7 @@ from tasks.base.output.blocks import CommandLine, Headline, Verbatim
 from tasks.base.output.errors import render_error
 from tasks.base.overrides import Override
 from tasks.base.polling import poll_for
-from tasks.data.snapshots.keyring import Keyring
+from tasks.data.snapshots import Keyring
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.operations.undo.plan import key_plans_dir
 

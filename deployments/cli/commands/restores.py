@@ -12,7 +12,7 @@ from tasks.base.output.blocks import Block, Headline, Table
 from tasks.base.output.errors import ErrorDetails
 from tasks.base.output.report import RenderOnly, Report, ReportPart
 from tasks.base.output.units import replace_unprintable
-from tasks.data.snapshots.repository import open_repository
+from tasks.data.snapshots import open_repository
 from tasks.machines.timelines.record import Timeline
 
 #: What the table shows for timelines that are not restores.

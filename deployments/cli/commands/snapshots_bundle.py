@@ -22,10 +22,7 @@ from tasks.base.output.blocks import Block, CommandLine, Headline, Notes, Text
 from tasks.base.output.report import RenderOnly, Report
 from tasks.base.overrides import Override
 from tasks.data.cluster.fencing import describe_fencing
-from tasks.data.snapshots.bundle.current_file import judge_by_catalogs
-from tasks.data.snapshots.bundle.recovery_bundle import RecoveryBundle
-from tasks.data.snapshots.bundle.search import find_recovery_bundle
-from tasks.data.snapshots.repository import open_repository
+from tasks.data.snapshots import RecoveryBundle, find_recovery_bundle, judge_by_catalogs, open_repository
 from tasks.errors import InputError
 from tasks.machines.hosts.control_plane_files import ControlPlaneFiles
 from tasks.operations.backup.recovered_cluster_file import BackupLocation, extract_recovery_bundle, recover_cluster_file

@@ -12,8 +12,7 @@ from tasks.base.output.blocks import Block, Headline
 from tasks.base.output.report import RenderOnly, Report, ReportPart
 from tasks.base.output.units import format_size, plural
 from tasks.data.copies import find_snapshot
-from tasks.data.snapshots.download.store_copy import StoreCopy
-from tasks.data.snapshots.repository import open_repository
+from tasks.data.snapshots import StoreCopy, open_repository
 from tasks.errors import InputError
 
 

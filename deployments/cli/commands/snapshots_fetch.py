@@ -19,7 +19,7 @@ from tasks.base.output.report import RenderOnly, Report
 from tasks.base.output.units import format_size
 from tasks.base.overrides import Override
 from tasks.data.copies import select_stored_state
-from tasks.data.snapshots.catalog import CatalogEntry
+from tasks.data.snapshots import CatalogEntry
 from tasks.data.snapshots.repository.pending_changes import open_repository_with_pending_changes
 from tasks.errors import Refused
 from tasks.operations.restore.stored_auth import check_file_keeps_auth

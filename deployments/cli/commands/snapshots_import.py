@@ -15,10 +15,9 @@ from tasks.base.messages import Wording
 from tasks.base.output.blocks import Block, Headline, Text
 from tasks.base.output.report import RenderOnly, Report
 from tasks.base.output.units import format_size
+from tasks.data.snapshots import Repository, VerifiedContents
 from tasks.data.snapshots.database import Database
 from tasks.data.snapshots.database.unpacking import unpack_snapshot_file
-from tasks.data.snapshots.format.marks import VerifiedContents
-from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.verify.temporary_member import inspect_snapshot_file
 from tasks.machines.etcd.startup import MEMBER_DISK_OVERHEAD_BYTES
 from tasks.machines.releases.etcd_tools import ensure_local_etcd_binaries, release_for_snapshot

@@ -13,9 +13,7 @@ from tasks.base.messages import Command, Wording
 from tasks.base.output.blocks import Block, CommandLine, Headline, Verbatim
 from tasks.base.output.plain import format_plain
 from tasks.base.output.report import RenderOnly, Report
-from tasks.data.snapshots.keyring import Keyring
-from tasks.data.snapshots.repository import Repository
-from tasks.data.snapshots.repository.sign_again import SignatureReplacement
+from tasks.data.snapshots import Keyring, Repository, SignatureReplacement
 from tasks.errors import InputError
 from tasks.machines.plans.render import render_plan
 

@@ -13,10 +13,16 @@ from tasks.base.messages import Message, Wording
 from tasks.base.output.blocks import Block, Notes, Text
 from tasks.base.output.report import RenderOnly, Report, ReportPart
 from tasks.base.output.units import replace_unprintable
-from tasks.data.snapshots.catalog import Catalog, CatalogEntry, CatalogState, IgnoredManifest
-from tasks.data.snapshots.format.manifest import SnapshotKind
-from tasks.data.snapshots.format.marks import VerificationLevel
-from tasks.data.snapshots.repository import Repository, open_repository
+from tasks.data.snapshots import (
+    Catalog,
+    CatalogEntry,
+    CatalogState,
+    IgnoredManifest,
+    Repository,
+    SnapshotKind,
+    VerificationLevel,
+    open_repository,
+)
 from tasks.operations.backup.snapshot_tables import (
     SnapshotCopies,
     build_snapshots_table,

@@ -12,8 +12,7 @@ from tasks.base.messages import Command, Message
 from tasks.base.output.blocks import Block, Headline, Notes
 from tasks.base.output.report import RenderOnly, Report
 from tasks.data.copies import find_snapshot
-from tasks.data.snapshots.catalog import CatalogEntry
-from tasks.data.snapshots.repository import Repository, open_repository
+from tasks.data.snapshots import CatalogEntry, Repository, open_repository
 from tasks.errors import Refused
 
 

@@ -17,9 +17,7 @@ from tasks.base.output.blocks import Block, Notes, Text
 from tasks.base.output.report import RenderOnly, Report, ReportPart
 from tasks.base.output.units import format_duration, format_size, replace_unprintable
 from tasks.data.copies import find_snapshot
-from tasks.data.snapshots.catalog import CatalogEntry
-from tasks.data.snapshots.format.manifest import Manifest
-from tasks.data.snapshots.repository import open_repository
+from tasks.data.snapshots import CatalogEntry, Manifest, open_repository
 from tasks.operations.backup.snapshot_tables import (
     describe_verification,
     format_revision_range,

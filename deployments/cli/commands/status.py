@@ -23,7 +23,7 @@ from tasks.base.output.promises import PROMISE_LEGEND, ClusterHealth, Promise, c
 from tasks.base.output.report import RenderOnly, Report, ReportPart, Seconds
 from tasks.base.output.units import format_age, format_duration, format_size, plural
 from tasks.base.run import Run
-from tasks.data.snapshots.format.marks import VerificationLevel
+from tasks.data.snapshots import VerificationLevel
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.health.promises import MIN_MEMBERS_TO_SURVIVE
 from tasks.health.summary import find_backup_figures, read_member_figures

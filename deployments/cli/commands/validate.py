@@ -17,7 +17,7 @@ from tasks.base.output.blocks import Block, Headline, Text
 from tasks.base.output.errors import render_error
 from tasks.base.output.report import RenderOnly, Report
 from tasks.base.output.units import plural
-from tasks.data.snapshots.keyring import Keyring
+from tasks.data.snapshots import Keyring
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.machines.install.config import check_extra_settings, render_config_files
 lazy from tasks.machines.pki.tls_files import check_tls_files

@@ -25,7 +25,7 @@ from tasks.base.config.etcd import MAX_COMMON_NAME_LENGTH
 from tasks.base.local import state_dir
 from tasks.base.messages import Command, Message
 from tasks.base.output.progress import emit
-from tasks.data.snapshots.repository import Repository
+from tasks.data.snapshots import Repository
 from tasks.errors import EtcdFlowsError, StoreError
 from tasks.machines.pki.certificates import certificate_common_name, certificate_fingerprint
 

@@ -9,10 +9,7 @@ from tasks.base.config.cluster import Cluster, Host
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.progress import emit
 from tasks.data.cluster.facts import certificate_fact_query
-from tasks.data.snapshots.bundle.search import newer_bundle_errors
-from tasks.data.snapshots.catalog import Catalog, CatalogEntry
-from tasks.data.snapshots.keyring import Keyring
-from tasks.data.snapshots.repository import Repository, open_repository
+from tasks.data.snapshots import Catalog, CatalogEntry, Keyring, Repository, newer_bundle_errors, open_repository
 from tasks.errors import EtcdFlowsError, StoreUnavailable
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.hosts.gather import read_host_facts

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 from tasks.base.config.cluster import Cluster, is_loopback_address
 from tasks.base.messages import Message, Options
 from tasks.base.overrides import Override
-from tasks.data.snapshots.format.manifest import ManifestMember
+from tasks.data.snapshots import ManifestMember
 from tasks.errors import Refused
 from tasks.machines.pki.client import create_tls_context
 

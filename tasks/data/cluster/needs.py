@@ -12,8 +12,7 @@ from tasks.base.findings import Finding
 from tasks.base.local.state_dir import check_state_dir_writable
 from tasks.data.cluster.readable_snapshots import check_can_decrypt_new_snapshots, unopened_snapshot_error
 from tasks.data.cluster.safety_snapshot import not_stored_error
-from tasks.data.snapshots.keyring import Keyring
-from tasks.data.snapshots.repository import Repository
+from tasks.data.snapshots import Keyring, Repository
 from tasks.errors import EtcdFlowsError, Refused, merge_identical_errors, raise_if_errors
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.hosts.programs import describe_missing_programs, format_install_remedy

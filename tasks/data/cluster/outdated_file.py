@@ -11,11 +11,7 @@ from tasks.base.output.progress import emit
 from tasks.base.run import current_run
 from tasks.data.cluster.present_settings import list_replaced_settings
 from tasks.data.cluster.state import ClusterState
-from tasks.data.snapshots.bundle.current_file import (
-    advise_on_outdated_file,
-    judge_cluster_file,
-)
-from tasks.data.snapshots.repository import Repository
+from tasks.data.snapshots import Repository, advise_on_outdated_file, judge_cluster_file
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.machines.hosts.history_file import list_host_histories
 

@@ -6,9 +6,8 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message, Options
 from tasks.base.output.progress import emit
 from tasks.base.overrides import Override
+from tasks.data.snapshots import Keyring, open_repository
 from tasks.data.snapshots.catalog import find_named_snapshot
-from tasks.data.snapshots.keyring import Keyring
-from tasks.data.snapshots.repository import open_repository
 from tasks.data.snapshots.verify import verify_and_record
 from tasks.errors import EtcdFlowsError, Refused, SnapshotDamaged
 from tasks.machines.plans.model import RunContext, Step

@@ -14,7 +14,7 @@ from tasks.data.kubernetes.encryption import (
     parse_encryption_config,
     sample_stored_values,
 )
-from tasks.data.snapshots.repository import Repository
+from tasks.data.snapshots import Repository
 from tasks.errors import SnapshotError
 from tasks.machines.hosts.control_plane_files import ControlPlaneFiles
 from tasks.machines.hosts.node_files import check_node_files_render

@@ -1,5 +1,71 @@
-"""Snapshots as files: reading one from a member, its format, the stores, their catalog, and retention's rules.
+"""The stores of a cluster, and the backups in them. Code outside the data engine imports only the names below.
 
-Start with :mod:`.repository`. The flows that take, prune and test snapshots are in
-:mod:`tasks.operations.backup`.
+* :class:`Repository` (start here), from :func:`open_repository`: lists, saves, fetches and marks snapshots.
+* :class:`Catalog`, :class:`CatalogEntry`, :class:`Manifest`: what a store has, one snapshot there, its description.
+* :class:`Keyring`: whether this machine can sign, encrypt and decrypt.
+* :func:`take_snapshot`: a backup as one task of another flow. :class:`StorePhase`: a phase with a task for each store.
+* :class:`ChangeWatcher`, :class:`SegmentWriter`, :func:`pack_changes`: the changes between snapshots.
+* :class:`StoreCopy`, :class:`SignatureReplacement`, :func:`find_recovery_bundle`: the work of one command each.
+* :func:`judge_cluster_file`: whether the stores know of a later cluster file.
+
+Each name is imported when it is first used. A database on this machine has a front of its own, :mod:`.database`.
 """
+
+lazy from tasks.data.snapshots.bundle.current_file import advise_on_outdated_file, judge_by_catalogs, judge_cluster_file
+lazy from tasks.data.snapshots.bundle.recovery_bundle import RecoveryBundle
+lazy from tasks.data.snapshots.bundle.search import find_recovery_bundle, newer_bundle_errors
+lazy from tasks.data.snapshots.capture.change_watcher import ChangeWatcher
+lazy from tasks.data.snapshots.capture.member import open_snapshot_capture
+lazy from tasks.data.snapshots.capture.segment_backlog import SegmentWriter
+lazy from tasks.data.snapshots.capture.tasks import take_snapshot
+lazy from tasks.data.snapshots.capture.upload import BackupRequest, CompletedBackup, StoredSnapshot
+lazy from tasks.data.snapshots.catalog import Catalog, CatalogEntry, CatalogState, IgnoredManifest, UnusableNewerData
+lazy from tasks.data.snapshots.download.store_copy import StoreCopy
+lazy from tasks.data.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
+lazy from tasks.data.snapshots.format.manifest import Manifest, ManifestMember, SnapshotKind
+lazy from tasks.data.snapshots.format.marks import VerificationLevel, VerifiedContents
+lazy from tasks.data.snapshots.keyring import Keyring
+lazy from tasks.data.snapshots.repository import Repository, open_repository, open_stored_database
+lazy from tasks.data.snapshots.repository.sign_again import SignatureReplacement
+lazy from tasks.data.snapshots.segments.files import ChangeSegment, SegmentContents
+lazy from tasks.data.snapshots.segments.packing import pack_changes
+lazy from tasks.data.snapshots.stores.phase import StorePhase, StoreResults
+
+__all__ = [
+    "BackupRequest",
+    "Catalog",
+    "CatalogEntry",
+    "CatalogState",
+    "ChangeSegment",
+    "ChangeWatcher",
+    "CompletedBackup",
+    "DecryptionKeys",
+    "EncryptionKeys",
+    "IgnoredManifest",
+    "Keyring",
+    "Manifest",
+    "ManifestMember",
+    "RecoveryBundle",
+    "Repository",
+    "SegmentContents",
+    "SegmentWriter",
+    "SignatureReplacement",
+    "SnapshotKind",
+    "StoreCopy",
+    "StorePhase",
+    "StoreResults",
+    "StoredSnapshot",
+    "UnusableNewerData",
+    "VerificationLevel",
+    "VerifiedContents",
+    "advise_on_outdated_file",
+    "find_recovery_bundle",
+    "judge_by_catalogs",
+    "judge_cluster_file",
+    "newer_bundle_errors",
+    "open_repository",
+    "open_snapshot_capture",
+    "open_stored_database",
+    "pack_changes",
+    "take_snapshot",
+]

@@ -5,10 +5,7 @@ from contextlib import suppress
 
 from tasks.base.config.cluster import Cluster
 from tasks.data.copies import assess_newest_backup
-from tasks.data.snapshots.catalog import (
-    Catalog,
-)
-from tasks.data.snapshots.repository import Repository, open_repository
+from tasks.data.snapshots import Catalog, Repository, open_repository
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.health.advice.evidence import Evidence, NewestBackup
 from tasks.machines.install.identity import find_cluster_uuid

@@ -11,9 +11,9 @@ from tasks.base.output.promises import CAN_BE_RESTORED, HAS_DATA, IS_BACKED_UP
 from tasks.base.output.units import format_time
 from tasks.base.run import task
 from tasks.data.copies import ClusterComparison, list_pin_reminders, list_reported_lost_keys
+from tasks.data.snapshots import Catalog, Keyring, UnusableNewerData
 from tasks.data.snapshots.backup_age import max_backup_age_seconds
-from tasks.data.snapshots.catalog import Catalog, UnusableNewerData, extend_entry_to_last_change
-from tasks.data.snapshots.keyring import Keyring
+from tasks.data.snapshots.catalog import extend_entry_to_last_change
 from tasks.errors import EtcdFlowsError, Refused, StoreElsewhere, join_reasons, join_remedies
 from tasks.health.advice.evidence import NewestBackup
 from tasks.health.advice.live import compare_with_heads

@@ -9,8 +9,7 @@ from tasks.base.local.state_dir import cluster_state_dir, local_command_lock_pat
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.promises import CAN_BE_RESTORED
 from tasks.base.output.units import format_time
-from tasks.data.snapshots.catalog import Catalog, CatalogEntry
-from tasks.data.snapshots.keyring import Keyring
+from tasks.data.snapshots import Catalog, CatalogEntry, Keyring
 from tasks.errors import InputError
 from tasks.health.checks.stored_backups import name_backups, restorability_check
 from tasks.health.model import Check, doctor_check

@@ -11,7 +11,7 @@ from tasks.base.local.state_dir import cluster_state_dir, write_file_atomically
 from tasks.base.messages import Command, Message
 from tasks.base.output.promises import IS_BACKED_UP
 from tasks.base.output.units import format_size, format_time
-from tasks.data.snapshots.catalog import Catalog
+from tasks.data.snapshots import Catalog
 from tasks.errors import EtcdFlowsError, PkiError, StoreError
 from tasks.health.model import Check
 from tasks.health.observe import stored_catalogs

@@ -9,8 +9,7 @@ from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.promises import CAN_BE_RESTORED
 from tasks.data.cluster.authority import find_ca_fingerprints, list_snapshots_with_ca
 from tasks.data.cluster.state import ClusterState
-from tasks.data.snapshots.catalog import Catalog
-from tasks.data.snapshots.repository import Repository
+from tasks.data.snapshots import Catalog, Repository
 from tasks.errors import EtcdFlowsError
 from tasks.health.model import Check
 from tasks.health.observe import Observation, healthy_state

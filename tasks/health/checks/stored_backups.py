@@ -9,8 +9,8 @@ from tasks.base.findings import Finding, FindingLevel
 from tasks.base.messages import Command, Message
 from tasks.base.output.promises import CAN_BE_RESTORED
 from tasks.base.output.units import format_time, plural
+from tasks.data.snapshots import Catalog, CatalogEntry, IgnoredManifest
 from tasks.data.snapshots.backup_age import max_backup_age_for_cron
-from tasks.data.snapshots.catalog import Catalog, CatalogEntry, IgnoredManifest
 from tasks.data.snapshots.verify import (
     MAX_UNREAD_DAYS,
     list_overdue_copies,

@@ -9,9 +9,7 @@ from tasks.base.config.snapshots import StoreSettings
 from tasks.base.findings import Finding, FindingLevel
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.units import format_age, plural
-from tasks.data.snapshots.catalog import Catalog
-from tasks.data.snapshots.keyring import Keyring
-from tasks.data.snapshots.repository import Repository, open_repository
+from tasks.data.snapshots import Catalog, Keyring, Repository, open_repository
 from tasks.errors import InputError
 from tasks.health.checks.access import BLOCK_NOT_CHECKED, needs_block
 from tasks.health.model import Check, doctor_check

@@ -6,7 +6,7 @@ from concurrent.futures import Future
 
 from tasks.base.messages import Message
 from tasks.base.output.progress import emit
-from tasks.data.snapshots.catalog import Catalog
+from tasks.data.snapshots import Catalog
 from tasks.errors import EtcdFlowsError
 from tasks.machines.etcd.members import UNUSED_AUTH, AuthStatus
 from tasks.machines.parallel import start_in_daemon_thread

@@ -8,8 +8,7 @@ from tasks.base.messages import Message
 from tasks.base.output.progress import emit
 from tasks.data.cluster.facts import read_majority_timeline
 from tasks.data.cluster.locking import capture_lock
-from tasks.data.snapshots.capture.tasks import take_snapshot
-from tasks.data.snapshots.format.manifest import Manifest
+from tasks.data.snapshots import Manifest, take_snapshot
 from tasks.errors import LockHeld
 from tasks.machines.hosts.lock import BACKUP_FLOW_NAMES, ClusterLock
 from tasks.operations.backup.earlier_backups import warn_if_backup_lacks_data

@@ -14,8 +14,7 @@ from tasks.base.output.progress import emit
 from tasks.base.output.units import format_duration, format_size, format_time
 from tasks.base.run import current_run, is_mistake_in_form, task
 from tasks.data.copies import find_snapshot
-from tasks.data.snapshots.catalog import Catalog, CatalogEntry
-from tasks.data.snapshots.repository import Repository
+from tasks.data.snapshots import Catalog, CatalogEntry, Repository
 from tasks.data.snapshots.verify import DrillOutcome, DrillRecord
 from tasks.errors import (
     EtcdFlowsError,

@@ -20,9 +20,9 @@ from tasks.base.untrusted_input import translate_parse_errors
 from tasks.data.cluster.facts import read_recorded_timelines
 from tasks.data.copies import RetentionDecision
 from tasks.data.copies.mass_removal import keep_all_but_named
-from tasks.data.snapshots.bundle.current_file import advise_on_outdated_file, judge_by_catalogs, judge_cluster_file
+from tasks.data.snapshots import Catalog, advise_on_outdated_file, judge_by_catalogs, judge_cluster_file
 from tasks.data.snapshots.capture.withheld_uploads import list_withheld_stores
-from tasks.data.snapshots.catalog import Catalog, note_missing_keys, read_catalog
+from tasks.data.snapshots.catalog import note_missing_keys, read_catalog
 from tasks.data.snapshots.format.signing import load_trusted_public_keys
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.phase import apply_store_plan, is_transient_store_error

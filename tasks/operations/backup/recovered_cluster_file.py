@@ -20,7 +20,7 @@ from tasks.base.config.values import PathContext
 from tasks.base.config.yaml_reader import YamlLoader
 from tasks.base.local import state_dir
 from tasks.base.output.units import plural
-from tasks.data.snapshots.bundle.recovery_bundle import RecoveryBundle
+from tasks.data.snapshots import RecoveryBundle
 from tasks.errors import InputError
 from tasks.machines.hosts.control_plane_files import ControlPlaneFiles
 

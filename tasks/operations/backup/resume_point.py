@@ -4,9 +4,9 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 
+from tasks.data.snapshots import Catalog, ChangeSegment
 from tasks.data.snapshots.backup_age import is_future_dated
-from tasks.data.snapshots.catalog import Catalog, extend_entry_to_last_change
-from tasks.data.snapshots.segments.files import ChangeSegment
+from tasks.data.snapshots.catalog import extend_entry_to_last_change
 
 
 @dataclass(frozen=True)

@@ -25,9 +25,7 @@ from tasks.base.polling import poll_for
 from tasks.base.run import current_run, is_mistake_in_form, task
 from tasks.data.cluster.facts import read_current_timeline
 from tasks.data.cluster.locking import capture_lock
-from tasks.data.snapshots.bundle.current_file import judge_cluster_file
-from tasks.data.snapshots.keyring import Keyring
-from tasks.data.snapshots.repository import Repository
+from tasks.data.snapshots import Keyring, Repository, judge_cluster_file
 from tasks.errors import EtcdFlowsError, InputError, LockHeld, join_remedies
 from tasks.machines.etcd.connect import ReachableMembers, find_reachable_members
 from tasks.machines.etcd.ranking import find_members_with_other_writes

@@ -8,7 +8,7 @@ from tasks.base.output.artifacts import format_artifact
 from tasks.base.output.blocks import Block, Notes, Table, Text
 from tasks.base.output.snapshot_list import SnapshotList
 from tasks.base.output.units import format_size, format_time, plural
-from tasks.data.snapshots.repository import Repository
+from tasks.data.snapshots import Repository
 from tasks.operations.backup.snapshot_tables import (
     SnapshotCopies,
     count_snapshot_keys,

@@ -23,13 +23,12 @@ from tasks.data.copies.mass_removal import describe_mass_expiry, describe_mass_r
 from tasks.data.copies.restore_sources import find_source_segments, find_unfinished_sources
 from tasks.data.copies.retention import assess_snapshots, list_retention_candidates, may_expire_changes
 from tasks.data.copies.retention_rules import decide_retention
+from tasks.data.snapshots import Catalog, ChangeSegment, StorePhase
 from tasks.data.snapshots.backup_age import is_future_dated
-from tasks.data.snapshots.catalog import Catalog, extend_entry_to_last_change
+from tasks.data.snapshots.catalog import extend_entry_to_last_change
 from tasks.data.snapshots.format.manifest import manifest_key
-from tasks.data.snapshots.segments.files import ChangeSegment
 from tasks.data.snapshots.stores.base import PARALLEL_STORE_READS, ObjectInfo, SnapshotStore
 from tasks.data.snapshots.stores.cluster_stores import build_store_copy_command
-from tasks.data.snapshots.stores.phase import StorePhase
 from tasks.errors import InputError, Refused
 from tasks.machines.parallel import ContextThreadPool
 from tasks.machines.plans.model import Plan, Step, make_plan

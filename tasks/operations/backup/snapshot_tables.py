@@ -9,8 +9,7 @@ from tasks.base.copy_id import shorten_snapshot_id
 from tasks.base.messages import Message, join_messages
 from tasks.base.output.blocks import Table
 from tasks.base.output.units import format_age, format_date, format_size, format_time, plural, replace_unprintable
-from tasks.data.snapshots.catalog import Catalog, CatalogEntry
-from tasks.data.snapshots.format.manifest import Manifest
+from tasks.data.snapshots import Catalog, CatalogEntry, Manifest
 
 #: Maximum characters for the reason of a snapshot, and for what is wrong with it; ``snapshots show`` prints all.
 MAX_TABLE_NOTE_CHARS = 60

@@ -15,19 +15,11 @@ from tasks.base.messages import Command, Message
 from tasks.base.output.units import format_size, plural
 from tasks.data.copies.retention import assess_snapshots
 from tasks.data.copies.retention_rules import decide_retention
+from tasks.data.snapshots import Catalog, CatalogEntry, ChangeSegment, Repository, StorePhase
 from tasks.data.snapshots.backup_age import is_future_dated
-from tasks.data.snapshots.catalog import (
-    Catalog,
-    CatalogEntry,
-    find_deleted_changes,
-    find_recoverable_snapshots,
-    read_original_catalog,
-)
+from tasks.data.snapshots.catalog import find_deleted_changes, find_recoverable_snapshots, read_original_catalog
 from tasks.data.snapshots.format.manifest import manifest_key
-from tasks.data.snapshots.repository import Repository
-from tasks.data.snapshots.segments.files import ChangeSegment
 from tasks.data.snapshots.stores.base import SnapshotStore
-from tasks.data.snapshots.stores.phase import StorePhase
 from tasks.errors import EtcdFlowsError, InputError, StoreError
 from tasks.machines.plans.model import PlainAction, Plan, Step, make_plan
 

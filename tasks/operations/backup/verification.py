@@ -8,7 +8,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Command, Message, Wording, join_messages
 from tasks.base.output.events import describe_cause, publish_error, publish_event, publish_fault, publish_passed
 from tasks.base.run import is_mistake_in_form, task
-from tasks.data.snapshots.repository import Repository
+from tasks.data.snapshots import Repository
 from tasks.data.snapshots.verify import VerificationRun
 from tasks.errors import EtcdFlowsError, LockHeld, join_remedies
 from tasks.health.checks.stored_backups import damage_findings

@@ -16,7 +16,7 @@ from tasks.data.cluster.inspect import check_not_running_elsewhere, refresh_stat
 from tasks.data.cluster.state import ClusterState
 from tasks.data.kubernetes.api_server import find_failing_api_servers
 from tasks.data.kubernetes.certificates import find_outdated_control_planes
-from tasks.data.snapshots.bundle.current_file import advise_on_outdated_file
+from tasks.data.snapshots import advise_on_outdated_file
 from tasks.errors import EtcdFlowsError, HealthCheckFailed, MultipleErrors, Refused
 from tasks.health.advice.diagnoses import diagnose
 from tasks.health.advice.evidence import Evidence

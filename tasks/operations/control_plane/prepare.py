@@ -21,7 +21,7 @@ from tasks.data.copies import RestoreSource
 from tasks.data.kubernetes.encryption import sample_stored_values
 from tasks.data.kubernetes.stored_keys import StoredKeys, find_stored_keys
 from tasks.data.kubernetes.webhooks import list_webhook_remedies, read_webhook_configurations
-from tasks.data.snapshots.repository import open_repository
+from tasks.data.snapshots import open_repository
 from tasks.errors import InputError, Refused, raise_if_errors
 from tasks.machines.hosts.control_plane_files import ControlPlaneFiles
 from tasks.machines.hosts.fact_lines import FactLines

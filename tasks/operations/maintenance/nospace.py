@@ -21,7 +21,7 @@ from tasks.base.overrides import Override
 from tasks.data.cluster.facts import read_current_timeline
 from tasks.data.cluster.quorum import Quorum
 from tasks.data.cluster.safety_snapshot import store_or_save_snapshot, warn_if_not_required
-from tasks.data.snapshots.capture.tasks import take_snapshot
+from tasks.data.snapshots import take_snapshot
 from tasks.errors import EtcdFlowsError, HealthCheckFailed, HostError, SnapshotError
 from tasks.machines.etcd.errors import DatabaseFull
 from tasks.machines.etcd.members import MemberStatus

@@ -27,8 +27,7 @@ from tasks.data.copies import (
     is_directory_stored,
     preserve_given_up_dir,
 )
-from tasks.data.snapshots.catalog import Catalog, CatalogEntry
-from tasks.data.snapshots.repository import open_repository
+from tasks.data.snapshots import Catalog, CatalogEntry, open_repository
 from tasks.errors import Refused
 from tasks.health.advice.live import diagnose_cluster
 from tasks.machines.hosts.facts import HostFacts

@@ -12,8 +12,7 @@ from tasks.base.overrides import Override
 from tasks.data.cluster.hashes import check_members_have_same_data
 from tasks.data.cluster.readable_snapshots import plan_opening
 from tasks.data.cluster.state import ClusterState
-from tasks.data.snapshots.format.manifest import Manifest
-from tasks.data.snapshots.repository import open_repository
+from tasks.data.snapshots import Manifest, open_repository
 from tasks.errors import EtcdFlowsError, HealthCheckFailed, Refused, raise_if_errors
 from tasks.machines.etcd.members import cluster_with_running_settings
 from tasks.machines.hosts.adoption_record import previous_setups_by_host

@@ -8,8 +8,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message, Wording
 from tasks.base.output.progress import emit
 from tasks.data.cluster.facts import gather_certificate_facts
-from tasks.data.snapshots.catalog import Catalog
-from tasks.data.snapshots.repository import Repository
+from tasks.data.snapshots import Catalog, Repository
 from tasks.errors import EtcdFlowsError
 from tasks.machines.pki.renewal import member_cert_expiries
 from tasks.operations.monitoring.flow_metrics import (

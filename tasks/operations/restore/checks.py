@@ -17,7 +17,7 @@ from tasks.data.cluster.fencing import check_old_members_fenced, members_outside
 from tasks.data.cluster.member_probe import describe_refused_handshakes, try_handshakes
 from tasks.data.cluster.state import ClusterState, dead_host_args
 from tasks.data.copies import RestoreSource, SnapshotChoice
-from tasks.data.snapshots.repository import Repository
+from tasks.data.snapshots import Repository
 from tasks.errors import (
     EtcdFlowsError,
     InputError,

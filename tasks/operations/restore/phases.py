@@ -13,8 +13,7 @@ from tasks.base.output.progress import emit
 from tasks.base.output.units import format_size, plural
 from tasks.data.copies import Replacement
 from tasks.data.kubernetes.api_server import plan_api_check
-from tasks.data.snapshots.capture.tasks import take_snapshot
-from tasks.data.snapshots.repository import Repository
+from tasks.data.snapshots import Repository, take_snapshot
 from tasks.errors import EtcdFlowsError
 from tasks.machines.install.actions import StartMember
 from tasks.machines.install.binaries import plan_install_etcd, plan_version_switch

@@ -16,11 +16,11 @@ from tasks.base.messages import Message, Wording
 from tasks.base.output.units import plural
 from tasks.data.cluster.keyspace import KeyRange
 from tasks.data.kubernetes.keys import normalize_registry_prefix, parse_kubernetes_metadata
+from tasks.data.snapshots import ChangeSegment, Repository, SegmentContents, open_repository
 from tasks.data.snapshots.catalog import extend_entry_to_last_change
 from tasks.data.snapshots.download.fetch import prefetch_segments
-from tasks.data.snapshots.repository import Repository, open_repository
 from tasks.data.snapshots.segments.chains import iter_current_segments
-from tasks.data.snapshots.segments.files import ChangeSegment, SegmentContents, merge_periods, parse_record_revision
+from tasks.data.snapshots.segments.files import merge_periods, parse_record_revision
 from tasks.errors import EtcdFlowsError
 from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.etcd.failover import MemberClients

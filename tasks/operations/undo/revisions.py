@@ -10,9 +10,7 @@ from tasks.data.cluster.facts import read_current_timeline
 from tasks.data.cluster.keyspace import Keyspace
 from tasks.data.cluster.locking import capture_lock
 from tasks.data.copies import find_snapshot
-from tasks.data.snapshots.capture.tasks import take_snapshot
-from tasks.data.snapshots.catalog import Catalog, CatalogEntry
-from tasks.data.snapshots.repository import open_repository
+from tasks.data.snapshots import Catalog, CatalogEntry, open_repository, take_snapshot
 from tasks.errors import EtcdFlowsError, InputError, Refused
 from tasks.operations.undo.compare import KeyComparison
 from tasks.operations.undo.plan import KeyPlanHeader, SavedKeyPlan

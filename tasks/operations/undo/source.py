@@ -16,8 +16,8 @@ from tasks.base.output.units import format_size
 from tasks.base.run import task
 from tasks.data.cluster.keyspace import Keyspace, keyspace_at, open_snapshot_keyspace
 from tasks.data.copies import select_stored_state
-from tasks.data.snapshots.catalog import Catalog, CatalogEntry, extend_entry_to_last_change
-from tasks.data.snapshots.repository import Repository, open_repository
+from tasks.data.snapshots import Catalog, CatalogEntry, Repository, open_repository
+from tasks.data.snapshots.catalog import extend_entry_to_last_change
 from tasks.data.snapshots.repository.pending_changes import open_repository_with_pending_changes
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.machines.etcd.connect import connect_to_members

@@ -11,7 +11,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message, Wording
 from tasks.base.output.keys import format_key
 from tasks.data.kubernetes.writers import is_internal_key
-from tasks.data.snapshots.catalog import CatalogEntry
+from tasks.data.snapshots import CatalogEntry
 from tasks.errors import EtcdFlowsError
 from tasks.operations.undo.change_log import ChangeLog
 from tasks.operations.undo.changes import Change

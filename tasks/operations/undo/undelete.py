@@ -16,7 +16,7 @@ from tasks.base.output.progress import emit
 from tasks.base.run import task
 from tasks.data.cluster.keyspace import Keyspace, current_keyspace, single_key_range
 from tasks.data.kubernetes.keys import KubernetesMetadata, namespace_key, parse_kubernetes_metadata
-from tasks.data.snapshots.repository import open_repository
+from tasks.data.snapshots import open_repository
 from tasks.errors import InputError, Refused, TransientHostError
 from tasks.machines.etcd.connect import connect_to_members
 from tasks.machines.etcd.failover import MemberClients

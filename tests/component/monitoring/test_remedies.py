@@ -15,8 +15,8 @@ import pytest
 
 from deployments.cli.commands import demo
 from deployments.cli.commands.monitoring import write_changed_files
+from tasks.data.snapshots import open_repository
 from tasks.data.snapshots.format.signing import ensure_signing_key
-from tasks.data.snapshots.repository import open_repository
 from tasks.operations.monitoring.prometheus import render_prometheus_files
 from tests.support.etcd.loopback import NAMES
 from tests.support.monitoring.scraped_cluster import (

@@ -8,7 +8,7 @@ import pytest
 from deployments.cli.commands import demo
 from tasks.base.config.etcd import admin_common_names
 from tasks.base.config.release import DEFAULT_ETCD_VERSION
-from tasks.data.snapshots.repository import open_repository
+from tasks.data.snapshots import open_repository
 from tests.lab.system import wait_until
 from tests.support.etcd.loopback import NAMES, LoopbackCluster, run_loopback_cluster
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tasks.data.snapshots.repository import open_repository
+from tasks.data.snapshots import open_repository
 from tasks.machines.etcd.connect import connect_to_members
 from tests.lab.system import wait_until
 from tests.support.etcd.loopback import NAMES, LoopbackCluster

@@ -6,7 +6,8 @@ from datetime import timedelta
 import pytest
 
 from tasks.base.config.snapshots import RetentionSettings
-from tasks.data.snapshots.format.manifest import Manifest, manifest_key
+from tasks.data.snapshots import Manifest
+from tasks.data.snapshots.format.manifest import manifest_key
 from tasks.data.snapshots.format.marks import Pin, write_mark
 from tasks.data.snapshots.stores.s3 import S3Store
 from tasks.errors import StoreError

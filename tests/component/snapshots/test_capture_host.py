@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tasks.data.snapshots.capture.member import open_snapshot_capture
+from tasks.data.snapshots import open_snapshot_capture
 from tasks.errors import SnapshotError
 from tasks.machines.etcd import etcdctl
 from tasks.machines.etcd.connect import connect_member

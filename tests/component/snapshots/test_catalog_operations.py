@@ -17,13 +17,12 @@ from flows.reports.prune import PruneReport
 from tasks.base.config.snapshots import RetentionSettings
 from tasks.base.local.scratch import local_scratch_directory
 from tasks.data.copies.latest import find_snapshot
+from tasks.data.snapshots import BackupRequest, CatalogEntry, Manifest
 from tasks.data.snapshots.capture.importing import import_database
-from tasks.data.snapshots.capture.upload import BackupRequest, UploadTarget
-from tasks.data.snapshots.catalog import CatalogEntry
+from tasks.data.snapshots.capture.upload import UploadTarget
 from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.download.fetch import download_snapshot
 from tasks.data.snapshots.download.store_copy import copy_snapshot
-from tasks.data.snapshots.format.manifest import Manifest
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.data.snapshots.stores.s3 import S3Store

@@ -12,8 +12,7 @@ from flows.restore_drill import run_drill
 from tasks.base.config.release import ReleaseSpec
 from tasks.base.config.secrets import Secret
 from tasks.base.output.progress import subscribe_to_progress
-from tasks.data.snapshots.catalog import CatalogEntry
-from tasks.data.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
+from tasks.data.snapshots import CatalogEntry, DecryptionKeys, EncryptionKeys
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.data.snapshots.verify.drill_steps import Drill, DrillOutcome
 from tasks.data.snapshots.verify.integrity import record_verification

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from tasks.data.snapshots.capture.change_watcher import ChangeWatcher
-from tasks.data.snapshots.segments.files import SegmentContents, describe_revision_gap
+from tasks.data.snapshots import ChangeWatcher, SegmentContents
+from tasks.data.snapshots.segments.files import describe_revision_gap
 from tasks.errors import AccessDenied, EtcdFlowsError
 from tasks.machines.etcd import watch
 from tasks.machines.etcd.members import REFUSING_AUTH, UNUSED_AUTH

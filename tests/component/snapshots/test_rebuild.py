@@ -9,7 +9,7 @@ import pytest
 
 from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.local.scratch import local_scratch_directory
-from tasks.data.snapshots.capture.change_watcher import ChangeWatcher
+from tasks.data.snapshots import ChangeWatcher
 from tasks.data.snapshots.database.contents import append_checksum
 from tasks.data.snapshots.segments.rebuild import replay_changes_to_target, truncate_to_revision, write_compacted_copy
 from tasks.data.snapshots.verify.temporary_member import serve_snapshot_temporarily

@@ -13,10 +13,9 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.config.snapshots import RetentionSettings, SigningSettings
 from tasks.base.run import Run
 from tasks.data.copies.restore_source import SnapshotChoice
-from tasks.data.snapshots.catalog import Catalog
-from tasks.data.snapshots.format.manifest import Manifest, manifest_key
+from tasks.data.snapshots import Catalog, Manifest, Repository
+from tasks.data.snapshots.format.manifest import manifest_key
 from tasks.data.snapshots.format.marks import Pin, write_mark
-from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.stores.last_seen import LastSeenRecord
 from tasks.data.snapshots.stores.manifests import find_vanished_snapshot
 from tasks.data.snapshots.stores.s3 import S3Store

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tasks.data.snapshots.capture.member import open_snapshot_capture
+from tasks.data.snapshots import open_snapshot_capture
 from tasks.errors import SnapshotError
 from tasks.machines.etcd.connect import find_reachable_members, get_capture_method
 from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS

@@ -12,9 +12,9 @@ from typing import get_args
 
 import pytest
 
-from tasks.data.snapshots.format.manifest import Manifest, SnapshotKind
+from tasks.data.snapshots import Manifest, SegmentContents, SnapshotKind
 from tasks.data.snapshots.format.marks import MARK_TYPES
-from tasks.data.snapshots.segments.files import SegmentContents, encode_segment
+from tasks.data.snapshots.segments.files import encode_segment
 from tests.lab import releases
 from tests.support.robustness.data_files import read_values
 from tests.support.snapshots.frozen_stores import FROZEN_STORE_NAMES, KEY_PREFIX, unpack_frozen_store

@@ -19,11 +19,10 @@ from tasks.base.local.state_dir import cluster_state_dir
 from tasks.data.cluster.authority import recover_ca
 from tasks.data.copies.fetch_source import fetch_source
 from tasks.data.copies.restore_source import SnapshotChoice
-from tasks.data.snapshots.bundle.search import find_recovery_bundle
+from tasks.data.snapshots import Repository, find_recovery_bundle, open_repository
 from tasks.data.snapshots.format.age_keys import load_encryption_keys
 from tasks.data.snapshots.format.marks import FailedDrill, write_mark
 from tasks.data.snapshots.format.signing import load_or_create_signing_key
-from tasks.data.snapshots.repository import Repository, open_repository
 from tasks.data.snapshots.segments.packing import pack_and_verify_segments
 from tasks.errors import EtcdFlowsError
 from tasks.health.observe import Observation

@@ -11,7 +11,7 @@ import pytest
 from tasks.base.config.snapshots import RetentionSettings
 from tasks.base.copy_id import shorten_snapshot_id
 from tasks.data.copies.latest import find_snapshot
-from tasks.data.snapshots.catalog import Catalog
+from tasks.data.snapshots import Catalog
 from tasks.data.snapshots.format.manifest import manifest_key
 from tasks.data.snapshots.segments.files import encode_segment, merge_segments
 from tasks.data.snapshots.stores.s3 import S3Store

@@ -13,8 +13,7 @@ import yaml
 from click.testing import Result
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from tasks.data.snapshots.capture.change_watcher import ChangeWatcher
-from tasks.data.snapshots.capture.segment_backlog import SegmentWriter
+from tasks.data.snapshots import ChangeWatcher, SegmentWriter
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION

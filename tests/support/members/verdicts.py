@@ -10,7 +10,7 @@ from tasks.base.config.load import load_cluster
 from tasks.base.findings import Finding
 from tasks.base.output.promises import Promise
 from tasks.base.overrides import Override
-from tasks.data.snapshots.catalog import Catalog
+from tasks.data.snapshots import Catalog
 from tasks.errors import EtcdFlowsError
 from tasks.health.advice.evidence import Evidence, NewestBackup
 from tasks.health.advice.newest_backup import read_backups

@@ -26,7 +26,7 @@ from flows.upgrade_cluster import plan_upgrade
 from tasks.base.config.snapshots import RetentionSettings, SnapshotSettings, StoreSettings
 from tasks.data.cluster.keyspace import Keyspace
 from tasks.data.cluster.state import ClusterState, build_cluster_state
-from tasks.data.snapshots.repository import Repository
+from tasks.data.snapshots import Repository
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.machines.pki.authority import create_ca
 from tasks.machines.pki.rotation_files import prepare_rotation_stage, read_ca_rotation

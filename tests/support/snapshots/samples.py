@@ -9,8 +9,9 @@ from tasks.base.config.cluster import Cluster, MemberEndpoint
 from tasks.base.config.etcd import EtcdSettings, PkiSettings
 from tasks.base.config.release import ReleaseSpec
 from tasks.base.config.snapshots import SnapshotSettings
+from tasks.data.snapshots import Manifest, ManifestMember
 from tasks.data.snapshots.capture.member import SnapshotSourceFacts
-from tasks.data.snapshots.format.manifest import Manifest, ManifestMember, snapshot_data_key
+from tasks.data.snapshots.format.manifest import snapshot_data_key
 from tasks.data.snapshots.verify.temporary_member import SnapshotInspection
 from tasks.machines.etcd.connect import ReachableMembers
 from tasks.machines.etcd.members import HashKV, MemberStatus

@@ -4,7 +4,8 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Any
 
-from tasks.data.snapshots.segments.files import SegmentContents, encode_segment
+from tasks.data.snapshots import SegmentContents
+from tasks.data.snapshots.segments.files import encode_segment
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.machines.etcd.members import HashKV
 from tests.support.snapshots.protobuf import encode_varint

@@ -9,9 +9,10 @@ from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from tasks.data.snapshots.catalog import Catalog, CatalogEntry, read_catalog
-from tasks.data.snapshots.format.manifest import Manifest, manifest_key, snapshot_data_key
-from tasks.data.snapshots.format.marks import Pin, VerificationLevel, make_verification_mark, write_mark
+from tasks.data.snapshots import Catalog, CatalogEntry, Manifest, VerificationLevel
+from tasks.data.snapshots.catalog import read_catalog
+from tasks.data.snapshots.format.manifest import manifest_key, snapshot_data_key
+from tasks.data.snapshots.format.marks import Pin, make_verification_mark, write_mark
 from tasks.data.snapshots.format.signing import SigningKey, format_public_key, sign_json
 from tasks.data.snapshots.stores.base import SnapshotStore
 

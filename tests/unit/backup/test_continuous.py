@@ -18,11 +18,10 @@ from tasks.base.config.load import load_cluster
 from tasks.base.config.snapshots import StoreSettings
 from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
 from tasks.data.cluster.locking import host_lock
+from tasks.data.snapshots import Catalog, Manifest, SegmentContents
 from tasks.data.snapshots.capture import change_watcher, segment_backlog
-from tasks.data.snapshots.catalog import Catalog
-from tasks.data.snapshots.format.manifest import Manifest
 from tasks.data.snapshots.format.signing import load_trusted_public_keys
-from tasks.data.snapshots.segments.files import SegmentContents, encode_segment
+from tasks.data.snapshots.segments.files import encode_segment
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import SnapshotError
 from tasks.operations.backup import continuous as recording

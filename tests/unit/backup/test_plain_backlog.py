@@ -7,13 +7,9 @@ import pytest
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.local.state_dir import make_private_dir
-from tasks.data.snapshots.capture.segment_backlog import (
-    SegmentWriter,
-    prepare_segment_backlog_dir,
-    upload_permitted_backlog,
-)
+from tasks.data.snapshots import Repository, SegmentWriter
+from tasks.data.snapshots.capture.segment_backlog import prepare_segment_backlog_dir, upload_permitted_backlog
 from tasks.data.snapshots.format.signing import SigningKey, ensure_signing_key, format_public_key
-from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.segments.files import encode_segment, read_segment
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.directory import DirectoryStore

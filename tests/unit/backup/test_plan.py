@@ -15,11 +15,11 @@ from flows.snapshot_backup import plan_backup
 from tasks.base.config.cluster import MemberEndpoint
 from tasks.base.config.snapshots import RetentionSettings, SnapshotSettings, StoreSettings
 from tasks.base.run import TaskCall
+from tasks.data.snapshots import CatalogEntry, Repository
 from tasks.data.snapshots.capture import upload
 from tasks.data.snapshots.capture.member import SnapshotCapture
-from tasks.data.snapshots.catalog import CatalogEntry, read_catalog
+from tasks.data.snapshots.catalog import read_catalog
 from tasks.data.snapshots.format.signing import ensure_signing_key, load_trusted_public_keys
-from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.stores.base import ObjectInfo, ObjectUpload
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.data.snapshots.verify import integrity

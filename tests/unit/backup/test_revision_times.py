@@ -8,11 +8,12 @@ from pathlib import Path
 import pytest
 
 from tasks.base.config.recovery_target import RecoveryTarget
+from tasks.data.snapshots import SegmentContents
 from tasks.data.snapshots.capture.revision_times import RevisionSample, date_revisions
 from tasks.data.snapshots.format.codec import SnapshotCodec, compress_and_encrypt
 from tasks.data.snapshots.format.signing import sign_object
 from tasks.data.snapshots.segments.chains import SEGMENT_TIME_SLACK_SECONDS
-from tasks.data.snapshots.segments.files import SegmentContents, encode_segment, read_segment
+from tasks.data.snapshots.segments.files import encode_segment, read_segment
 from tasks.data.snapshots.segments.rebuild import _date_state
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tests.support.snapshots.segments import make_changes

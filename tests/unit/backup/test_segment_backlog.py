@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 
 from tasks.base.local.state_dir import cluster_state_dir
+from tasks.data.snapshots import SegmentWriter
 from tasks.data.snapshots.capture import segment_backlog
 from tasks.data.snapshots.capture.segment_backlog import (
-    SegmentWriter,
     list_backlog_segments,
     prepare_segment_backlog_dir,
     upload_segment_backlog,

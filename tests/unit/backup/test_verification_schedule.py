@@ -14,10 +14,9 @@ import pytest
 from tasks.base.findings import Finding
 from tasks.base.messages import Command, Message
 from tasks.data.copies.change_retention import find_possible_base_snapshot_ids
+from tasks.data.snapshots import CatalogEntry, Repository
 from tasks.data.snapshots.bundle.recovery_bundle import recovery_bundle_key
-from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.format.marks import MISSING_KEY_ID, make_verification_mark, write_mark
-from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.data.snapshots.verify import run
 from tasks.data.snapshots.verify.integrity import VerificationResult, verify_snapshot_copy

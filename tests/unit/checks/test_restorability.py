@@ -10,8 +10,8 @@ import pytest
 
 from flows.runtime.inspection import judge_stores
 from tasks.base.config.restore import DrillSettings
-from tasks.data.snapshots.format.manifest import Manifest
-from tasks.data.snapshots.format.marks import FailedDrill, VerificationLevel, write_mark
+from tasks.data.snapshots import Manifest, VerificationLevel
+from tasks.data.snapshots.format.marks import FailedDrill, write_mark
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.health.checks.backups import late_change_findings
 from tests.support.members.member_facts import CURRENT_TIMELINE

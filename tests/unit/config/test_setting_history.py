@@ -4,7 +4,7 @@ import pytest
 
 from tasks.base.config.setting_history import FileSettings, FileStatus, SettingHistory, compare_with_history
 from tasks.base.config.shared_settings import compute_value_digest
-from tasks.data.snapshots.bundle.current_file import judge_cluster_file
+from tasks.data.snapshots import judge_cluster_file
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text
 
 QUOTA, OTHER_QUOTA = "etcd: {quota: 4GiB}\n", "etcd: {quota: 6GiB}\n"

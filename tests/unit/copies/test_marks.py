@@ -11,7 +11,7 @@ from tasks.data.copies.inventory import ClusterRevision
 from tasks.data.copies.latest import find_snapshot
 from tasks.data.copies.marks import list_missed_marks, list_revision_marks, make_difference_mark, make_equal_mark
 from tasks.data.copies.stored_copies import list_stored_copies
-from tasks.data.snapshots.format.manifest import Manifest
+from tasks.data.snapshots import Manifest
 from tasks.data.snapshots.format.marks import Mark, write_mark
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.operations.backup.resume_point import find_resume_point

@@ -11,7 +11,7 @@ from tasks.data.copies.data_copy import Difference
 from tasks.data.copies.latest import find_snapshot
 from tasks.data.copies.lost_keys import find_newly_lost_keys
 from tasks.data.copies.marks import make_difference_mark
-from tasks.data.snapshots.format.manifest import Manifest
+from tasks.data.snapshots import Manifest
 from tasks.data.snapshots.format.marks import write_mark
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import Refused

@@ -18,8 +18,8 @@ from tasks.data.copies.retention_rules import (
     RetentionDecisions,
     decide_retention,
 )
+from tasks.data.snapshots import SnapshotKind
 from tasks.data.snapshots.backup_age import is_future_dated, max_backup_age_for_cron
-from tasks.data.snapshots.format.manifest import SnapshotKind
 
 pytestmark = pytest.mark.slow
 

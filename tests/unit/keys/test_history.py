@@ -10,8 +10,8 @@ import pytest
 from deployments.cli.commands.history_values import print_changes
 from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.messages import Wording
+from tasks.data.snapshots import Repository
 from tasks.data.snapshots.catalog import extend_entry_to_last_change
-from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.segments.files import encode_segment
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import InputError, StoreError

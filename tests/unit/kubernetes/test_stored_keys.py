@@ -15,9 +15,9 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from tasks.base.config.encryption import NoEncryption
 from tasks.data.kubernetes.encryption import StoredValue
 from tasks.data.kubernetes.stored_keys import describe_samples, expects_stored_keys, find_stored_keys
+from tasks.data.snapshots import Repository
 from tasks.data.snapshots.bundle.recovery_bundle import recovery_bundle_key
 from tasks.data.snapshots.capture import control_plane
-from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import SnapshotError
 from tests.support.config.etcd_specs import make_host

@@ -30,9 +30,8 @@ from tasks.base.messages import Command
 from tasks.base.output.progress import report_phase
 from tasks.base.output.report import Report
 from tasks.data.copies.loss import Loss
+from tasks.data.snapshots import CompletedBackup, Repository
 from tasks.data.snapshots.capture.pipeline import TransferStats
-from tasks.data.snapshots.capture.upload import CompletedBackup
-from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.health.advice.evidence import Evidence, NewestBackup
 from tasks.health.registry import load_checks, run_checks, select_checks

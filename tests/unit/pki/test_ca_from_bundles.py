@@ -9,9 +9,9 @@ import pytest
 from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
 from tasks.data.cluster.authority import recover_ca
 from tasks.data.cluster.state import build_cluster_state
+from tasks.data.snapshots import open_repository
 from tasks.data.snapshots.bundle.recovery_bundle import recovery_bundle_key
 from tasks.data.snapshots.format.manifest import manifest_key
-from tasks.data.snapshots.repository import open_repository
 from tasks.errors import Refused
 from tasks.health.checks.restorability import bundle_findings
 from tasks.machines.pki.authority import create_ca, load_ca

@@ -19,11 +19,11 @@ from tasks.base.local.state_dir import cluster_state_dir, hold_local_command_loc
 from tasks.data.copies.fetch_source import fetch_source
 from tasks.data.copies.latest import find_snapshot
 from tasks.data.copies.restore_source import SnapshotChoice
+from tasks.data.snapshots import BackupRequest, Repository, open_repository
 from tasks.data.snapshots.capture.member import SnapshotCapture
-from tasks.data.snapshots.capture.upload import BackupRequest, UploadTarget, describe_emptied_store, store_snapshot
+from tasks.data.snapshots.capture.upload import UploadTarget, describe_emptied_store, store_snapshot
 from tasks.data.snapshots.format.manifest import manifest_key
 from tasks.data.snapshots.format.signing import SIGNING_KEY_FILE, ensure_signing_key
-from tasks.data.snapshots.repository import Repository, open_repository
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.data.snapshots.stores.directory import DirectoryBackend, DirectoryStore
 from tasks.data.snapshots.stores.last_seen import LastSeenRecord, LastSeenSnapshot

@@ -8,10 +8,11 @@ import pytest
 
 from tasks.base.copy_id import new_snapshot_id
 from tasks.data.copies.latest import find_skipped_newer_snapshots, find_snapshot
+from tasks.data.snapshots import BackupRequest, VerifiedContents
 from tasks.data.snapshots.capture.member import SnapshotCapture, build_source_facts
-from tasks.data.snapshots.capture.upload import BackupRequest, UploadTarget, store_snapshot
+from tasks.data.snapshots.capture.upload import UploadTarget, store_snapshot
 from tasks.data.snapshots.format.manifest import manifest_key
-from tasks.data.snapshots.format.marks import Pin, Unpin, VerifiedContents, make_verification_mark, write_mark
+from tasks.data.snapshots.format.marks import Pin, Unpin, make_verification_mark, write_mark
 from tasks.data.snapshots.format.signing import format_public_key
 from tasks.data.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES
 from tasks.data.snapshots.stores.directory import DirectoryStore

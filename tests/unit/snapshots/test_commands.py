@@ -15,8 +15,8 @@ from click.testing import Result
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from tasks.base.config.load import load_cluster
+from tasks.data.snapshots import open_repository
 from tasks.data.snapshots.format.manifest import manifest_key
-from tasks.data.snapshots.repository import open_repository
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.data.snapshots.verify.integrity import record_verification, verify_snapshot_copy
 from tasks.operations.backup.snapshot_choices import build_snapshot_list

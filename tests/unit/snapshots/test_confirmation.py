@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from tasks.data.snapshots import CatalogEntry
 from tasks.data.snapshots.bundle.recovery_bundle import read_intact_bundle, recovery_bundle_key
-from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.download.fetch import download_snapshot
 from tasks.data.snapshots.download.store_copy import copy_signed_objects, copy_snapshot
 from tasks.data.snapshots.stores.base import ObjectInfo

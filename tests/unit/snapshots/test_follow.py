@@ -5,7 +5,8 @@ from typing import Any, cast
 
 import pytest
 
-from tasks.data.snapshots.capture.change_watcher import ChangeWatcher, ClockJumped
+from tasks.data.snapshots import ChangeWatcher
+from tasks.data.snapshots.capture.change_watcher import ClockJumped
 from tasks.data.snapshots.segments.files import merge_segments
 from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.etcd.members import AuthStatus

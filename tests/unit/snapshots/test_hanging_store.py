@@ -14,10 +14,10 @@ import pytest
 
 from tasks.base.copy_id import new_snapshot_id
 from tasks.data.copies.latest import find_snapshot
+from tasks.data.snapshots import BackupRequest, Repository
 from tasks.data.snapshots.capture import fanout, pipeline
 from tasks.data.snapshots.capture.member import SnapshotCapture
-from tasks.data.snapshots.capture.upload import BackupRequest, UploadTarget, store_snapshot
-from tasks.data.snapshots.repository import Repository
+from tasks.data.snapshots.capture.upload import UploadTarget, store_snapshot
 from tasks.data.snapshots.stores import directory
 from tasks.data.snapshots.stores.directory import DirectoryBackend, DirectoryStore, DirectoryUpload
 from tasks.errors import StoreError, StoreUnavailable

@@ -9,10 +9,10 @@ import pyrage
 import pytest
 
 from tasks.base.config.cluster import Cluster
+from tasks.data.snapshots import Manifest, judge_cluster_file
 from tasks.data.snapshots.bundle import current_file
-from tasks.data.snapshots.bundle.current_file import judge_cluster_file, list_retired_keys, read_store_history
+from tasks.data.snapshots.bundle.current_file import list_retired_keys, read_store_history
 from tasks.data.snapshots.capture.history_writer import HistoryWriter
-from tasks.data.snapshots.format.manifest import Manifest
 from tasks.data.snapshots.format.signing import format_public_key
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tests.support.config.cluster_files import FILE, MINIMAL, load_cluster_text

@@ -5,7 +5,8 @@ from typing import Any
 import pytest
 
 from tasks.base.copy_id import is_snapshot_id, new_snapshot_id
-from tasks.data.snapshots.format.manifest import Manifest, manifest_from_json, manifest_key, snapshot_data_key
+from tasks.data.snapshots import Manifest
+from tasks.data.snapshots.format.manifest import manifest_from_json, manifest_key, snapshot_data_key
 from tasks.errors import ManifestError
 from tests.support.snapshots.samples import ID, sample_manifest
 

@@ -11,8 +11,7 @@ import pytest
 from tasks.base.config.recovery_target import RecoveryTarget, parse_recovery_target
 from tasks.base.config.snapshots import RetentionSettings
 from tasks.data.copies.latest import find_snapshot
-from tasks.data.snapshots.capture.segment_backlog import SegmentWriter
-from tasks.data.snapshots.catalog import CatalogEntry
+from tasks.data.snapshots import CatalogEntry, SegmentWriter
 from tasks.data.snapshots.database.bolt_file import BoltEditor, BoltFile
 from tasks.data.snapshots.database.contents import append_checksum
 from tasks.data.snapshots.download.fetch import describe_rebuilt_state, download_snapshot

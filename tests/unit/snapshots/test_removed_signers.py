@@ -8,9 +8,8 @@ import pytest
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.setting_history import SettingHistory
 from tasks.base.run import Run
-from tasks.data.snapshots.bundle.current_file import judge_cluster_file
+from tasks.data.snapshots import judge_cluster_file, open_repository
 from tasks.data.snapshots.format.signing import SigningKey, format_public_key
-from tasks.data.snapshots.repository import open_repository
 from tasks.data.snapshots.repository.run_signers import trust_signers_for_run
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text

@@ -8,11 +8,8 @@ import pytest
 import yaml
 
 from tasks.base.config.setting_history import PLAIN_DATA
-from tasks.data.snapshots.bundle.current_file import (
-    judge_cluster_file,
-    list_retired_keys,
-    read_store_history,
-)
+from tasks.data.snapshots import judge_cluster_file
+from tasks.data.snapshots.bundle.current_file import list_retired_keys, read_store_history
 from tasks.data.snapshots.format.signing import format_public_key
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text

@@ -15,14 +15,13 @@ from tasks.base.config.load import load_cluster
 from tasks.base.run import Run
 from tasks.data.cluster.authority import list_snapshots_with_ca
 from tasks.data.cluster.state import build_cluster_state
-from tasks.data.snapshots.bundle.search import find_recovery_bundle
+from tasks.data.snapshots import find_recovery_bundle, open_repository
 from tasks.data.snapshots.format.signing import (
     SIGNING_KEY_FILE,
     format_public_key,
     format_signer_fingerprint,
     load_or_create_signing_key,
 )
-from tasks.data.snapshots.repository import open_repository
 from tasks.data.snapshots.repository.pending_changes import open_repository_with_pending_changes
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import InputError, Refused

@@ -10,8 +10,9 @@ from hypothesis import strategies as st
 
 from tasks.data.copies.change_retention import find_possible_base_snapshot_ids
 from tasks.data.copies.latest import find_snapshot, list_unusable_newer_data
+from tasks.data.snapshots import SegmentContents
 from tasks.data.snapshots.format.signing import format_public_key
-from tasks.data.snapshots.segments.files import SegmentContents, encode_segment
+from tasks.data.snapshots.segments.files import encode_segment
 from tasks.data.snapshots.segments.listing import read_segment_listing
 from tasks.data.snapshots.segments.packing import PackingResult, pack_and_verify_segments
 from tasks.data.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES

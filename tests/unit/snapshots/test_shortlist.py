@@ -13,8 +13,9 @@ from tasks.data.copies.data_copy import DataCopy
 from tasks.data.copies.latest import find_latest_stored_state, list_unusable_newer_data
 from tasks.data.copies.marks import make_continuation_mark
 from tasks.data.copies.stored_copies import list_stored_copies
-from tasks.data.snapshots.catalog import Catalog, read_catalog
-from tasks.data.snapshots.format.manifest import Manifest, manifest_key
+from tasks.data.snapshots import Catalog, Manifest
+from tasks.data.snapshots.catalog import read_catalog
+from tasks.data.snapshots.format.manifest import manifest_key
 from tasks.data.snapshots.format.marks import Split, make_verification_mark, write_mark
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import Refused

@@ -14,6 +14,7 @@ from tasks.base.config.load import parse_cluster
 from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
 from tasks.base.run import Run
 from tasks.data.cluster.authority import ensure_ca_for_plan
+from tasks.data.snapshots import Keyring
 from tasks.data.snapshots.format.signing import (
     SIGNING_KEY_FILE,
     SigningKey,
@@ -24,7 +25,6 @@ from tasks.data.snapshots.format.signing import (
     sign_object,
     verify_signed_object,
 )
-from tasks.data.snapshots.keyring import Keyring
 from tasks.errors import InputError, ManifestError, PkiError
 from tasks.machines.pki.certificates import private_key_to_pem
 from tasks.machines.plans.model import AuthorityChange, make_plan

@@ -14,12 +14,10 @@ from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.config.release import ReleaseSpec
 from tasks.base.config.secrets import Secret, SecretRef
 from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
+from tasks.data.snapshots import DecryptionKeys, Manifest, Repository, VerifiedContents
 from tasks.data.snapshots.download.store_copy import copy_snapshot, find_snapshots_to_copy
-from tasks.data.snapshots.format.age_keys import DecryptionKeys
-from tasks.data.snapshots.format.manifest import Manifest, manifest_key
-from tasks.data.snapshots.format.marks import VerifiedContents
+from tasks.data.snapshots.format.manifest import manifest_key
 from tasks.data.snapshots.format.signing import SIGNING_KEY_FILE
-from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.data.snapshots.verify.drill_steps import Drill, record_drill
 from tasks.data.snapshots.verify.integrity import VerificationResult, record_verification, verify_snapshot_copy

@@ -9,6 +9,7 @@ from itertools import groupby
 from typing import Literal
 
 from tasks.base.config.recovery_target import RecoveryTarget
+from tasks.base.config.setting_history import SettingHistory
 from tasks.base.copy_id import CopyId
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.units import plural
@@ -29,6 +30,7 @@ from tasks.data.snapshots.segments.listing import IgnoredSegment
 from tasks.data.snapshots.stores.base import ObjectInfo
 from tasks.data.snapshots.stores.cluster_stores import build_store_copy_command
 from tasks.data.snapshots.stores.last_seen import LastSeenSnapshot
+lazy from tasks.data.snapshots.bundle.current_file import extract_history
 
 CatalogState = Literal["present", "deleted", "missing", "unknown", "empty"]
 
@@ -400,3 +402,8 @@ class Catalog:
         """Return the newest changes of the etcd cluster with this id; None if it has none here."""
         segments = (segment for segment in self.segments if segment.cluster_id == cluster_id)
         return max(segments, key=lambda segment: (segment.lineage, segment_sort_key(segment)), default=None)
+
+    @property
+    def setting_history(self) -> SettingHistory:
+        """What its manifests record about the cluster files with which they were taken."""
+        return extract_history(self.entries)
