@@ -22,11 +22,11 @@ from flows.runtime.prefect.crashes import CRASH_KIND, FREQUENT_FLOWS, LOST_WORKE
 from flows.runtime.prefect.recorders import FIRST_RECORDER_TAG, RECORDER_SILENCE, SUPERSEDED_STATE
 from flows.runtime.prefect.schedules import SKIPPED_STATE
 from flows.runtime.prefect.suspend import NOT_APPROVED_PREFIX, REJECTED_STATE
+from tasks.base.config.backup_age import max_backup_age_for_cron
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import NO_CLUSTER, Command
 from tasks.base.output.incidents import REMINDER_INTERVAL, Notification
 from tasks.base.output.units import format_duration
-from tasks.data.snapshots.backup_age import max_backup_age_for_cron
 
 ResourceLabels = dict[str, str | list[str]]
 _RUNS: ResourceLabels = {"prefect.resource.id": "prefect.flow-run.*"}

@@ -43,12 +43,12 @@ from flows.declarations import FLOWS, FLOWS_BY_NAME
 from flows.declarations.deployments import DEFAULT_WORK_POOL, deployment_name
 from flows.declarations.options import FlowOptions
 from flows.runtime.cluster_flow import get_direct_flow
+from tasks.base.config.backup_age import max_backup_age_for_cron
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.load import load_cluster, parse_cluster
 from tasks.base.config.schedule import expand_hashed_cron
 from tasks.base.config.snapshots import StoreSettings
 from tasks.base.output.plain import format_plain
-from tasks.data.snapshots.backup_age import max_backup_age_for_cron
 from tasks.errors import EtcdFlowsError, HostUnreachable, InputError, MultipleErrors
 from tests.support.cli.outputs import invoke
 from tests.support.config import etcd_specs

@@ -16,9 +16,8 @@ from typing import Literal
 from tasks.base.config.recovery_target import parse_recovery_target
 from tasks.base.local.scratch import local_scratch_directory
 from tasks.base.messages import Command, Message, Wording
-from tasks.data.snapshots.catalog import CatalogEntry
+from tasks.data.snapshots import CatalogEntry, Repository
 from tasks.data.snapshots.database import DatabaseLease
-from tasks.data.snapshots.repository import Repository
 from tasks.errors import HostError, InputError, TransientHostError
 from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.etcd.errors import HistoryCompacted

@@ -13,9 +13,9 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from itertools import pairwise
 
+from tasks.base.config.backup_age import is_future_dated
 from tasks.base.output.units import format_time
 from tasks.data.copies.retention_rules import RetentionDecision, RetentionDecisions
-from tasks.data.snapshots.backup_age import is_future_dated
 from tasks.data.snapshots.catalog import Catalog
 from tasks.data.snapshots.segments.files import ChangeSegment
 

@@ -41,10 +41,10 @@ from datetime import datetime, timedelta
 from itertools import groupby, islice, pairwise
 from typing import Literal
 
+from tasks.base.config.backup_age import is_future_dated
 from tasks.base.config.snapshots import RetentionSettings
 from tasks.base.messages import Message, Options, Wording
 from tasks.base.output.units import format_duration, plural
-from tasks.data.snapshots.backup_age import is_future_dated
 from tasks.data.snapshots.format.manifest import IMPORTED_KINDS, SnapshotKind
 
 #: How long to keep a safety snapshot: by then, daily work has shown whether the restore was the right one.

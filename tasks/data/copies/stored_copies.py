@@ -9,9 +9,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 
+from tasks.base.config.backup_age import CLOCK_SKEW_TOLERANCE
 from tasks.data.copies.data_copy import DataCopy, Difference
 from tasks.data.copies.inventory import ClusterRevision, Decision, Inventory, build_inventory, list_restore_decisions
-from tasks.data.snapshots.backup_age import CLOCK_SKEW_TOLERANCE
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry, extend_entry_to_last_change
 from tasks.data.snapshots.format.manifest import IMPORTED_KINDS, Manifest
 from tasks.data.snapshots.format.marks import VERIFICATION_LEVELS, Equal, Mark, Split, list_splits

@@ -5,7 +5,6 @@ from contextlib import suppress
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.secrets import resolve_secret
-from tasks.base.local.state_dir import check_state_dir_writable
 from tasks.data.snapshots.format.age_keys import (
     find_decryption_keys,
     load_decryption_keys,
@@ -13,6 +12,7 @@ from tasks.data.snapshots.format.age_keys import (
     load_recipients,
 )
 from tasks.errors import InputError, UploadWithheld
+lazy from tasks.base.local.state_dir import check_state_dir_writable
 lazy from tasks.data.snapshots.capture.withheld_uploads import (
     check_any_store_gets_data,
     list_withheld_stores,

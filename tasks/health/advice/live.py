@@ -14,7 +14,7 @@ from tasks.data.cluster.member_probe import find_closed_members, probe_members, 
 from tasks.data.cluster.quorum import Quorum
 from tasks.data.cluster.state import ClusterState
 from tasks.data.copies import ClusterComparison, CopySurvey, compare_serving_cluster
-from tasks.data.snapshots.catalog import Catalog
+from tasks.data.snapshots import Catalog
 from tasks.errors import EtcdFlowsError, join_reasons
 from tasks.health.advice.diagnoses import diagnose
 from tasks.health.advice.evidence import Evidence

@@ -4,6 +4,7 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from tasks.base.config.backup_age import max_backup_age_seconds
 from tasks.base.config.cluster import Cluster
 from tasks.base.findings import Finding
 from tasks.base.messages import Command, Message, Wording
@@ -12,7 +13,6 @@ from tasks.base.output.units import format_time
 from tasks.base.run import task
 from tasks.data.copies import ClusterComparison, list_pin_reminders, list_reported_lost_keys
 from tasks.data.snapshots import Catalog, Keyring, UnusableNewerData
-from tasks.data.snapshots.backup_age import max_backup_age_seconds
 from tasks.data.snapshots.catalog import extend_entry_to_last_change
 from tasks.errors import EtcdFlowsError, Refused, StoreElsewhere, join_reasons, join_remedies
 from tasks.health.advice.evidence import NewestBackup

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from datetime import MINYEAR, UTC, datetime
 
+from tasks.base.config.backup_age import max_backup_age_for_cron
 from tasks.base.config.cluster import Cluster
 from tasks.base.copy_id import shorten_snapshot_id
 from tasks.base.findings import Finding, FindingLevel
@@ -10,7 +11,6 @@ from tasks.base.messages import Command, Message
 from tasks.base.output.promises import CAN_BE_RESTORED
 from tasks.base.output.units import format_time, plural
 from tasks.data.snapshots import Catalog, CatalogEntry, IgnoredManifest
-from tasks.data.snapshots.backup_age import max_backup_age_for_cron
 from tasks.data.snapshots.verify import (
     MAX_UNREAD_DAYS,
     list_overdue_copies,

@@ -28,12 +28,15 @@ from tasks.base.output.progress import emit
 from tasks.base.run import current_run, task
 from tasks.data.cluster.locking import capture_lock
 from tasks.data.copies import CopySurvey
-from tasks.data.snapshots.capture.change_watcher import ChangeWatcher
-from tasks.data.snapshots.capture.segment_backlog import SegmentWriter
-from tasks.data.snapshots.format.manifest import Manifest
-from tasks.data.snapshots.keyring import Keyring
-from tasks.data.snapshots.repository import Repository, open_repository
-from tasks.data.snapshots.segments.files import SegmentContents
+from tasks.data.snapshots import (
+    ChangeWatcher,
+    Keyring,
+    Manifest,
+    Repository,
+    SegmentContents,
+    SegmentWriter,
+    open_repository,
+)
 from tasks.errors import EtcdFlowsError, HostError, InputError, UploadWithheld
 from tasks.health.checks.backups import CHANGES_LATE_SECONDS, REPORT_INTERVAL_SECONDS
 from tasks.machines.etcd.client import EtcdClient

@@ -4,7 +4,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message
 from tasks.base.output.progress import emit
 from tasks.data.copies import compare_new_backup
-from tasks.data.snapshots.capture.upload import CompletedBackup
+from tasks.data.snapshots import CompletedBackup
 from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.errors import EtcdFlowsError
 

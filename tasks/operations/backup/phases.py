@@ -17,14 +17,19 @@ from tasks.base.output.units import format_age, format_size, plural
 from tasks.base.run import Pending
 from tasks.data.copies import BackupComparison, compare_new_backup, find_snapshot
 from tasks.data.copies.missing_data import build_confirmation_command
-from tasks.data.snapshots.capture.upload import BackupRequest, CompletedBackup, StoredSnapshot
-from tasks.data.snapshots.catalog import Catalog
-from tasks.data.snapshots.format.manifest import SnapshotKind
-from tasks.data.snapshots.format.marks import VerificationLevel
-from tasks.data.snapshots.keyring import Keyring
-from tasks.data.snapshots.repository import Repository
+from tasks.data.snapshots import (
+    BackupRequest,
+    Catalog,
+    CompletedBackup,
+    Keyring,
+    Repository,
+    SnapshotKind,
+    StoredSnapshot,
+    StorePhase,
+    StoreResults,
+    VerificationLevel,
+)
 from tasks.data.snapshots.stores.base import SnapshotStore
-from tasks.data.snapshots.stores.phase import StorePhase, StoreResults
 from tasks.data.snapshots.verify import verify_and_record
 from tasks.errors import EtcdFlowsError, SnapshotError, StoreError, raise_if_errors
 from tasks.machines.etcd.connect import ReachableMembers, get_capture_method
@@ -275,10 +280,8 @@ def _capture(backup: Backup, uploads: UploadResults, _context: RunContext) -> No
         if backup.lock:
             backup.lock.release()  # other stores may take hours longer
 
-    request = BackupRequest(
-        backup.cluster, backup.timeline, backup.kind, reason=backup.reason, requested_by=backup.requested_by
-    )
-    request = replace(request, is_confirmed=backup.is_confirmed, accept=backup.accept)
+    request = BackupRequest(backup.cluster, backup.timeline, backup.kind, reason=backup.reason)
+    request = replace(request, requested_by=backup.requested_by, is_confirmed=backup.is_confirmed, accept=backup.accept)
     backup.snapshot = backup.repository.save(request, backup.sources, on_stored)
     uploads.record(backup.snapshot)
 
@@ -307,7 +310,7 @@ def _verify_copies(backup: Backup, _context: RunContext) -> None:
 
 
 def _verify_copy(backup: Backup, name: str) -> None:
-    repository = backup.repository.select([name]).read()
+    repository = backup.stores_with_snapshot.select([name]).read()
     repository.check_any_store_readable()
     entry = find_snapshot(repository.catalogs, backup.snapshot.manifest.id)
     result = verify_and_record(repository, entry)

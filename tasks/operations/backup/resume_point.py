@@ -4,8 +4,8 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 
+from tasks.base.config.backup_age import is_future_dated
 from tasks.data.snapshots import Catalog, ChangeSegment
-from tasks.data.snapshots.backup_age import is_future_dated
 from tasks.data.snapshots.catalog import extend_entry_to_last_change
 
 

@@ -3,13 +3,13 @@
 from collections.abc import Iterable, Iterator
 from datetime import datetime
 
+from tasks.base.config.backup_age import is_future_dated
 from tasks.base.config.cluster import Cluster
 from tasks.base.findings import Finding
 from tasks.base.messages import Command, Message
 from tasks.base.output.units import format_time, plural
 from tasks.base.overrides import Override
 from tasks.data.snapshots import Catalog
-from tasks.data.snapshots.backup_age import is_future_dated
 
 
 def stopped_retention_finding(store: str, mass_removal: str, now: datetime, cluster: Cluster | None = None) -> Finding:

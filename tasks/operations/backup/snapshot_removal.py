@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import MAXYEAR, datetime, timedelta
 
+from tasks.base.config.backup_age import is_future_dated
 from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.config.snapshots import ContinuousBackupSettings, RetentionSettings
 from tasks.base.copy_id import check_name_unambiguous, shorten_snapshot_id
@@ -24,7 +25,6 @@ from tasks.data.copies.restore_sources import find_source_segments, find_unfinis
 from tasks.data.copies.retention import assess_snapshots, list_retention_candidates, may_expire_changes
 from tasks.data.copies.retention_rules import decide_retention
 from tasks.data.snapshots import Catalog, ChangeSegment, StorePhase
-from tasks.data.snapshots.backup_age import is_future_dated
 from tasks.data.snapshots.catalog import extend_entry_to_last_change
 from tasks.data.snapshots.format.manifest import manifest_key
 from tasks.data.snapshots.stores.base import PARALLEL_STORE_READS, ObjectInfo, SnapshotStore

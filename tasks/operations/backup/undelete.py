@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
+from tasks.base.config.backup_age import is_future_dated
 from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.config.snapshots import RetentionSettings
 from tasks.base.copy_id import shorten_snapshot_id
@@ -16,7 +17,6 @@ from tasks.base.output.units import format_size, plural
 from tasks.data.copies.retention import assess_snapshots
 from tasks.data.copies.retention_rules import decide_retention
 from tasks.data.snapshots import Catalog, CatalogEntry, ChangeSegment, Repository, StorePhase
-from tasks.data.snapshots.backup_age import is_future_dated
 from tasks.data.snapshots.catalog import find_deleted_changes, find_recoverable_snapshots, read_original_catalog
 from tasks.data.snapshots.format.manifest import manifest_key
 from tasks.data.snapshots.stores.base import SnapshotStore

@@ -10,11 +10,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
-from typing import Literal
+from typing import Literal, get_args
 
 lazy from prometheus_client import CollectorRegistry, Gauge, generate_latest
 lazy from prometheus_client.parser import text_string_to_metric_families
 
+from tasks.base.config.backup_age import CLOCK_SKEW_TOLERANCE, max_backup_age_seconds
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.monitoring import TEXTFILE_DIRECTORY
 from tasks.base.local import state_dir as store
@@ -22,9 +23,7 @@ from tasks.base.local.file_locks import try_lock
 from tasks.base.local.no_links import open_regular_file
 from tasks.data.clients.issued_certificates import IssuedCertificates
 from tasks.data.copies import list_reported_lost_keys
-from tasks.data.snapshots.backup_age import CLOCK_SKEW_TOLERANCE, max_backup_age_seconds
-from tasks.data.snapshots.catalog import Catalog
-from tasks.data.snapshots.format.marks import VERIFICATION_LEVELS
+from tasks.data.snapshots import Catalog, VerificationLevel
 from tasks.data.snapshots.verify import list_recorded_drills
 from tasks.errors import CommandFailed, EtcdFlowsError
 from tasks.machines.hosts.facts import HostFacts
@@ -205,7 +204,7 @@ def store_metrics(catalog: Catalog, now: datetime) -> MetricUpdate:
             "snapshot_revision": manifest.revision_min,
             "snapshot_database_bytes": manifest.db_bytes,
             "snapshot_stored_bytes": manifest.object_bytes,
-            "snapshot_level": VERIFICATION_LEVELS.index(newest.level),
+            "snapshot_level": get_args(VerificationLevel).index(newest.level),
         }
     # A time in the future was recorded while a clock was wrong.
     if window_ends := [end for _, end in catalog.recovery_windows if end <= now.timestamp()]:

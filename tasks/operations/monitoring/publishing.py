@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import nullcontext
+from dataclasses import replace
 from datetime import UTC, datetime
 
 from tasks.base.config.cluster import Cluster
@@ -83,7 +84,7 @@ def _read_store_metrics(
     """Metrics about all stores, and about the last recorded drill."""
     try:
         with nullcontext(repository) if repository else Repository.connect(cluster) as opened:
-            repository = opened.read(known=known_catalogs)
+            repository = replace(opened, cluster=cluster).read(known=known_catalogs)
         now = datetime.now(UTC)
     except EtcdFlowsError as error:
         emit("warning", Message("no metrics about the stores: ", error.message))

@@ -12,9 +12,9 @@ from typing import Any
 
 import yaml
 
+from tasks.base.config.backup_age import CLOCK_SKEW_TOLERANCE, max_backup_age_seconds
 from tasks.base.config.cluster import Cluster
 from tasks.base.output.units import format_duration
-from tasks.data.snapshots.backup_age import CLOCK_SKEW_TOLERANCE, max_backup_age_seconds
 from tasks.health.checks.backups import CHANGES_LATE_SECONDS, REPORT_INTERVAL_SECONDS
 from tasks.health.checks.certificates import get_expiry_limits
 from tasks.health.checks.clocks import CLOCK_WARNING_SECONDS

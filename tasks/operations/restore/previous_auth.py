@@ -13,9 +13,8 @@ from tasks.base.messages import Message
 from tasks.base.output.progress import emit
 from tasks.data.cluster.state import ClusterState, data_dir_timeline_number, unmanaged_timeline_number
 from tasks.data.copies import RestoreSource
-from tasks.data.snapshots.catalog import Catalog, CatalogEntry
+from tasks.data.snapshots import Catalog, CatalogEntry, open_stored_database
 from tasks.data.snapshots.database import DatabaseReader, StoredUsers
-from tasks.data.snapshots.repository import open_stored_database
 from tasks.errors import EtcdFlowsError
 from tasks.machines.etcd.members import UNUSED_AUTH, AuthStatus
 from tasks.machines.hosts.data_dir_files import MEMBER_DB_PATH

@@ -7,9 +7,8 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message, Options
 from tasks.base.output.progress import emit
 from tasks.base.overrides import Override
-from tasks.data.snapshots.catalog import Catalog, CatalogEntry
+from tasks.data.snapshots import Catalog, CatalogEntry, Repository
 from tasks.data.snapshots.database import Database, DatabaseReader
-from tasks.data.snapshots.repository import Repository
 from tasks.errors import EtcdFlowsError, Refused, SnapshotDamaged
 from tasks.machines.etcd.members import REFUSING_AUTH, AuthStatus
 from tasks.operations.restore.auth import AuthPlace, PreviousAuth

@@ -25,7 +25,7 @@ from tasks.base.config.cluster import Cluster, DrillHost, Host
 from tasks.base.config.etcd import admin_common_names
 from tasks.base.local.scratch import get_scratch_parent, local_scratch_directory
 from tasks.base.messages import Message, Wording
-from tasks.data.snapshots.capture.member import open_snapshot_capture
+from tasks.data.snapshots import open_snapshot_capture
 from tasks.data.snapshots.database import Database, DatabaseEdits, DatabaseReader
 from tasks.errors import EtcdFlowsError, SnapshotError
 from tasks.machines.etcd.connect import ReachableMembers, find_reachable_members

@@ -21,7 +21,7 @@ from tasks.data.copies.retention_rules import decide_retention
 from tasks.data.copies.stored_copies import StoredCopies, list_stored_copies
 from tasks.data.copies.survey import CopySurvey
 from tasks.data.copies.witnesses import list_witnesses
-from tasks.data.snapshots.catalog import Catalog, CatalogEntry
+from tasks.data.snapshots import Catalog, CatalogEntry
 from tasks.data.snapshots.catalog.status import BackupStatus
 from tasks.machines.etcd.members import HashKV, MemberStatus
 from tasks.machines.timelines.record import Timeline, TimelineSource, new_timeline

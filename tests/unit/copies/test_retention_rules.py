@@ -10,6 +10,7 @@ from hypothesis import assume, example, given
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 
+from tasks.base.config.backup_age import is_future_dated, max_backup_age_for_cron
 from tasks.base.config.snapshots import RetentionSettings
 from tasks.data.copies.retention_rules import (
     RETENTION_GRACE_PERIOD,
@@ -19,7 +20,6 @@ from tasks.data.copies.retention_rules import (
     decide_retention,
 )
 from tasks.data.snapshots import SnapshotKind
-from tasks.data.snapshots.backup_age import is_future_dated, max_backup_age_for_cron
 
 pytestmark = pytest.mark.slow
 

@@ -11,8 +11,9 @@ from tasks.data.copies.marks import make_continuation_mark
 from tasks.data.copies.stored_copies import list_stored_copies
 from tasks.data.copies.witness_removal import select_unseen_witnesses
 from tasks.data.copies.witnesses import list_continuation_marks, list_witnesses
+from tasks.data.snapshots import Manifest
 from tasks.data.snapshots.capture.witness_records import WitnessRecord
-from tasks.data.snapshots.format.manifest import Manifest, manifest_key
+from tasks.data.snapshots.format.manifest import manifest_key
 from tasks.data.snapshots.format.marks import Equal, write_mark
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.machines.etcd.members import HashKV

@@ -14,11 +14,11 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from tasks.base.config.backup_age import max_backup_age_seconds
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.monitoring import MonitoringSettings
 from tasks.base.config.restore import DrillSettings
 from tasks.base.config.snapshots import StoreSettings
-from tasks.data.snapshots.backup_age import max_backup_age_seconds
 from tasks.data.snapshots.catalog import read_catalog
 from tasks.data.snapshots.format.marks import make_verification_mark, write_mark
 from tasks.data.snapshots.stores.directory import DirectoryStore

@@ -14,6 +14,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import NamedTuple
 
+from tasks.base.config.backup_age import is_future_dated
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.setting_history import (
     ENCRYPTION,
@@ -33,7 +34,6 @@ from tasks.base.config.shared_settings import PRESENT, compute_digest, name_item
 from tasks.base.copy_id import parse_snapshot_id_time
 from tasks.base.messages import Command, Message
 from tasks.base.overrides import Override
-from tasks.data.snapshots.backup_age import is_future_dated
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry, read_catalog
 from tasks.data.snapshots.format.age_keys import load_recipients
 from tasks.data.snapshots.format.manifest import IMPORTED_KINDS, Manifest, manifest_key

@@ -9,9 +9,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 
+from tasks.base.config.backup_age import is_future_dated
 from tasks.base.messages import Message, Options
 from tasks.base.output.progress import emit
-from tasks.data.snapshots.backup_age import is_future_dated
 from tasks.data.snapshots.bundle.recovery_bundle import (
     OUTDATED_CLUSTER_FILE,
     RecoveryBundle,

@@ -16,8 +16,8 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Literal, get_args
 
+from tasks.base.config.backup_age import CLOCK_SKEW_TOLERANCE
 from tasks.base.messages import Wording
-from tasks.data.snapshots.backup_age import CLOCK_SKEW_TOLERANCE
 from tasks.data.snapshots.format.manifest import Manifest
 from tasks.data.snapshots.format.marks import (
     DIFFERENCE_PIN_PREFIX,

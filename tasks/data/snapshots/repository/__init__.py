@@ -11,6 +11,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import cached_property, partial
+from operator import methodcaller
 from pathlib import Path
 from typing import Self
 
@@ -402,7 +403,7 @@ class Repository:
         Raises:
             StoreError, MultipleErrors: None has.
         """
-        check = write_test_object if by_writing else SnapshotStore.check_can_write
+        check = write_test_object if by_writing else methodcaller("check_can_write")
         writable, errors = run_on_stores(self.stores, check, patience=0)
         if not writable:
             raise_if_errors(list(errors.values()), "no store can be written")

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from tasks.data.snapshots.backup_age import is_future_dated
+from tasks.base.config.backup_age import is_future_dated
 from tasks.data.snapshots.catalog import Catalog
 from tasks.data.snapshots.format.marks import FailedDrill, Mark, Verification
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from itertools import groupby, pairwise
 
-from tasks.data.snapshots.backup_age import is_future_dated
+from tasks.base.config.backup_age import is_future_dated
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry, list_copies_without_key_evidence
 from tasks.data.snapshots.format.age_keys import DecryptionKeys
 from tasks.data.snapshots.segments.chains import SegmentIndex
