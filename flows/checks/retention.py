@@ -10,8 +10,7 @@ from tasks.base.output.promises import IS_BACKED_UP
 from tasks.data.copies.mass_removal import describe_mass_expiry, describe_mass_removal
 from tasks.data.copies.retention import list_retention_candidates
 from tasks.data.copies.retention_rules import decide_retention
-from tasks.data.snapshots import Catalog
-from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
+from tasks.data.snapshots import Catalog, Repository
 from tasks.errors import StoreError
 from tasks.health.model import Check
 from tasks.health.observe import stored_catalogs
@@ -47,8 +46,9 @@ def _predict_mass_removal(cluster: Cluster, catalog: Catalog, catalogs: Sequence
     if not removed_snapshots and not removed_changes:
         return ""
     other_catalogs = [other for other in catalogs if other is not catalog]
-    with open_cluster_stores(cluster, catalog.store) as stores:
-        review = review_retention(stores[catalog.store], catalog, settings, now, (), other_catalogs, changes=changes)
+    with Repository.connect(cluster, catalog.store) as repository:
+        store = repository.stores[catalog.store]
+        review = review_retention(store, catalog, settings, now, (), other_catalogs, changes=changes)
     return review.mass_removal
 
 

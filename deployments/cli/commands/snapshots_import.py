@@ -10,17 +10,12 @@ from deployments.cli.command_builder import CommandWithProgress, cluster_argumen
 from deployments.cli.options import scratch_option, store_option
 from deployments.cli.output import print_report
 from tasks.base.local.invoking_user import borrow_input_file
-from tasks.base.local.scratch import check_local_disk_space, local_scratch_directory
+from tasks.base.local.scratch import local_scratch_directory
 from tasks.base.messages import Wording
 from tasks.base.output.blocks import Block, Headline, Text
 from tasks.base.output.report import RenderOnly, Report
 from tasks.base.output.units import format_size
 from tasks.data.snapshots import Repository, VerifiedContents
-from tasks.data.snapshots.database import Database
-from tasks.data.snapshots.database.unpacking import unpack_snapshot_file
-from tasks.data.snapshots.verify.temporary_member import inspect_snapshot_file
-from tasks.machines.etcd.startup import MEMBER_DISK_OVERHEAD_BYTES
-from tasks.machines.releases.etcd_tools import ensure_local_etcd_binaries, release_for_snapshot
 
 
 class ImportReport(Report):
@@ -82,17 +77,10 @@ def run_snapshots_import(
     It may be compressed, in a zip or tar archive, or encrypted for the cluster's age key; its name does not matter.
     """
     cluster = load_cluster_with_secrets(cluster_name)
-    with (
-        Repository.connect(cluster, store) as repository,
-        local_scratch_directory(scratch) as scratch_dir,
-    ):
-        plain_file = unpack_snapshot_file(borrow_input_file(file, scratch_dir), scratch_dir, cluster)
-        check_local_disk_space(scratch_dir, 2 * plain_file.stat().st_size + MEMBER_DISK_OVERHEAD_BYTES)
-        database = Database.from_file(plain_file)
-        is_raw = not database.digest.has_trailer
-        tools = ensure_local_etcd_binaries(release_for_snapshot(cluster.release, etcd_version))
-        inspection = inspect_snapshot_file(database.path, tools, scratch_dir, skip_hash_check=is_raw)
-        backup = repository.import_database(database, inspection, reason)
+    with Repository.connect(cluster, store) as repository, local_scratch_directory(scratch) as scratch_dir:
+        backup, contents = repository.import_file(
+            borrow_input_file(file, scratch_dir), scratch_dir, reason, etcd_version
+        )
     manifest = backup.manifest
     report = ImportReport(
         snapshot=manifest.id,
@@ -103,6 +91,6 @@ def run_snapshots_import(
         failed={name: error.message for name, error in backup.failed.items()},
         cluster_name=cluster.name,
         file_name=manifest.source,
-        contents=inspection.contents,
+        contents=contents,
     )
     return print_report(report, as_json=as_json, errors=backup.failed.values())

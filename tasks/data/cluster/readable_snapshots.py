@@ -7,7 +7,6 @@ from tasks.base.messages import Message, Options
 from tasks.base.output.progress import emit
 from tasks.base.overrides import Override
 from tasks.data.snapshots import Keyring, open_repository
-from tasks.data.snapshots.catalog import find_named_snapshot
 from tasks.data.snapshots.verify import verify_and_record
 from tasks.errors import EtcdFlowsError, Refused, SnapshotDamaged
 from tasks.machines.plans.model import RunContext, Step
@@ -55,8 +54,7 @@ def unopened_snapshot_error(cause: EtcdFlowsError) -> Refused:
 
 def _open_snapshot(cluster: Cluster, snapshot_id: str) -> None:
     with open_repository(cluster) as repository:
-        repository.check_any_store_readable()
-        entry = find_named_snapshot(repository.catalogs, snapshot_id)
+        entry = repository.find(snapshot_id)
         result = verify_and_record(repository, entry)
     if result.damage:
         raise SnapshotDamaged(f"{snapshot_id} in {entry.store}: {result.damage}", remedy="run it again")

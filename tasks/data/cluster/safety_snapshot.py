@@ -13,8 +13,7 @@ from tasks.base.output.progress import emit
 from tasks.base.overrides import Override
 from tasks.data.cluster.facts import read_current_timeline
 from tasks.data.cluster.state import ClusterState
-from tasks.data.snapshots import Manifest, take_snapshot
-from tasks.data.snapshots.capture.tasks import save_snapshot
+from tasks.data.snapshots import Manifest, save_snapshot, take_snapshot
 from tasks.data.snapshots.database import Database
 from tasks.errors import EtcdFlowsError, Refused, SnapshotError, is_upload_withheld
 from tasks.machines.install.identity import timeline_to_sign

@@ -3,12 +3,11 @@
 A backup is never refused, since the cluster's data may be right. But it must not become the newest one without a word.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import cache, partial
 
-from tasks.base.config.cluster import Cluster
 from tasks.base.findings import Finding
 from tasks.base.messages import Command
 from tasks.base.output.events import publish_fault
@@ -29,7 +28,6 @@ from tasks.data.snapshots.catalog import Catalog
 from tasks.data.snapshots.format.manifest import Manifest
 from tasks.data.snapshots.format.marks import Pin
 from tasks.data.snapshots.repository import Repository
-from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.errors import EtcdFlowsError
 from tasks.machines.etcd.connect import MemberAddress
 from tasks.machines.etcd.tasks import get_cluster_revision, has_witness
@@ -56,15 +54,14 @@ class BackupComparison:
     catalogs: Sequence[Catalog] = field(default=(), repr=False)
 
 
-def compare_new_backup(
-    cluster: Cluster, stores: Mapping[str, SnapshotStore], manifest: Manifest, source: MemberAddress
-) -> BackupComparison:
+def compare_new_backup(repository: Repository, manifest: Manifest, source: MemberAddress) -> BackupComparison:
     """Compare a backup with the others in its stores, record the result there, and publish events about it.
 
     A store that can't be read is left out: retention, which follows, reports that.
     """
+    cluster = repository.cluster
     witness_records = read_witness_records(cluster)
-    repository = Repository(cluster, stores).read()
+    repository = repository.read()
     survey = CopySurvey(
         cluster, repository.filter_by_cluster_uuid(manifest.cluster_uuid).catalogs, repository=repository
     )
@@ -74,7 +71,7 @@ def compare_new_backup(
     ask = partial(has_witness, source, manifest.etcd_cluster_id)
     comparison = compare_backup_with_earlier_ones(survey, manifest.id, read_hash, read_revision, ask)
     if manifest.had_quorum and not survey.recording_errors:
-        revoke_earlier_witnesses(survey, manifest.id, source, stores, witness_records)
+        revoke_earlier_witnesses(survey, manifest.id, source, repository.stores, witness_records)
     if missing_data := comparison.missing_data:
         next_step = Command("check-cluster", cluster=cluster)
         publish_fault("changes.replaced", cluster.name, missing_data, next_step)

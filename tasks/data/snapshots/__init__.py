@@ -17,7 +17,7 @@ lazy from tasks.data.snapshots.bundle.search import find_recovery_bundle, newer_
 lazy from tasks.data.snapshots.capture.change_watcher import ChangeWatcher
 lazy from tasks.data.snapshots.capture.member import open_snapshot_capture
 lazy from tasks.data.snapshots.capture.segment_backlog import SegmentWriter
-lazy from tasks.data.snapshots.capture.tasks import take_snapshot
+lazy from tasks.data.snapshots.capture.tasks import save_snapshot, take_snapshot
 lazy from tasks.data.snapshots.capture.upload import BackupRequest, CompletedBackup, StoredSnapshot
 lazy from tasks.data.snapshots.catalog import Catalog, CatalogEntry, CatalogState, IgnoredManifest, UnusableNewerData
 lazy from tasks.data.snapshots.download.store_copy import StoreCopy
@@ -67,5 +67,6 @@ __all__ = [
     "open_snapshot_capture",
     "open_stored_database",
     "pack_changes",
+    "save_snapshot",
     "take_snapshot",
 ]

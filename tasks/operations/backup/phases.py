@@ -15,7 +15,7 @@ from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.progress import emit
 from tasks.base.output.units import format_age, format_size, plural
 from tasks.base.run import Pending
-from tasks.data.copies import BackupComparison, compare_new_backup, find_snapshot
+from tasks.data.copies import BackupComparison, compare_new_backup
 from tasks.data.copies.missing_data import build_confirmation_command
 from tasks.data.snapshots import (
     BackupRequest,
@@ -311,9 +311,7 @@ def _verify_copies(backup: Backup, _context: RunContext) -> None:
 
 def _verify_copy(backup: Backup, name: str) -> None:
     repository = backup.stores_with_snapshot.select([name]).read()
-    repository.check_any_store_readable()
-    entry = find_snapshot(repository.catalogs, backup.snapshot.manifest.id)
-    result = verify_and_record(repository, entry)
+    result = verify_and_record(repository, repository.find(backup.snapshot.manifest.id))
     if result.damage:
         raise SnapshotError(result.damage, state="the snapshot is kept and marked as damaged", remedy=result.remedy)
     key_count = (result.contents and result.contents.keys) or 0
@@ -339,7 +337,7 @@ def plan_comparison(backup: Backup) -> ClusterPhase:
 
     def compare(_context: RunContext) -> None:
         manifest, source = backup.snapshot.manifest, backup.snapshot.address
-        backup.comparison = compare_new_backup(backup.cluster, backup.stores_with_snapshot.stores, manifest, source)
+        backup.comparison = compare_new_backup(backup.stores_with_snapshot, manifest, source)
 
     summary = "compare revisions, hashes, leases and key counts; if many keys are gone, pin the backup that has them"
     if backup.is_confirmed:

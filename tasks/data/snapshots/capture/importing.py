@@ -15,15 +15,20 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
+from tasks.base.config.cluster import Cluster
 from tasks.base.copy_id import new_snapshot_id
+from tasks.base.local.scratch import check_local_disk_space
 from tasks.data.snapshots.capture.member import SnapshotCapture, SnapshotSourceFacts
 from tasks.data.snapshots.capture.upload import BackupRequest, StoredSnapshot, UploadTarget, store_snapshot
 from tasks.data.snapshots.database.bolt_file import BoltFile
 from tasks.data.snapshots.database.contents import describe_salvage, read_salvage_mark
 from tasks.data.snapshots.database.file import Database, read_file_pieces
+from tasks.data.snapshots.database.unpacking import unpack_snapshot_file
 from tasks.data.snapshots.format.marks import make_verification_mark, write_mark
-from tasks.data.snapshots.verify.temporary_member import SnapshotInspection
+from tasks.data.snapshots.verify.temporary_member import SnapshotInspection, inspect_snapshot_file
 from tasks.errors import StoreError
+from tasks.machines.etcd.startup import MEMBER_DISK_OVERHEAD_BYTES
+from tasks.machines.releases.etcd_tools import ensure_local_etcd_binaries, release_for_snapshot
 
 _DIRECTORY_NOTE = "imported: a member's database without its log, or without the end of it"
 _RAW_FILE_NOTE = (
@@ -46,6 +51,18 @@ def store_file(
     if facts.via == "raw":
         capture.trailer = "optional"
     return store_snapshot(request, target, capture, new_snapshot_id(started_at), started_at)
+
+
+def open_foreign_file(
+    cluster: Cluster, file: Path, scratch: Path, etcd_version: str
+) -> tuple[Database, SnapshotInspection]:
+    """Unpack a file into a scratch directory, and open it with that version of etcd; by default the cluster's."""
+    plain_file = unpack_snapshot_file(file, scratch, cluster)
+    check_local_disk_space(scratch, 2 * plain_file.stat().st_size + MEMBER_DISK_OVERHEAD_BYTES)
+    database = Database.from_file(plain_file)
+    is_raw = not database.digest.has_trailer
+    tools = ensure_local_etcd_binaries(release_for_snapshot(cluster.release, etcd_version))
+    return database, inspect_snapshot_file(database.path, tools, scratch, skip_hash_check=is_raw)
 
 
 def import_database(

@@ -8,10 +8,10 @@ from tasks.base.copy_id import CopyId
 from tasks.base.output.progress import report_phase
 from tasks.base.run import task
 from tasks.data.snapshots.capture.member import open_snapshot_capture
-from tasks.data.snapshots.capture.upload import BackupRequest, CompletedBackup, StoredSnapshot, capture_to_stores
+from tasks.data.snapshots.capture.upload import BackupRequest, CompletedBackup, StoredSnapshot
 from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.format.manifest import SnapshotKind
-from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
+from tasks.data.snapshots.repository import Repository
 from tasks.errors import HostError, SnapshotError
 from tasks.machines.etcd.connect import find_reachable_members
 from tasks.machines.hosts.lock import ClusterLock
@@ -50,10 +50,10 @@ def take_snapshot(
     request = BackupRequest(
         cluster, timeline, kind, reason=reason, for_changes=for_changes, superseded_by=superseded_by
     )
-    with open_cluster_stores(cluster) as stores:
+    with Repository.connect(cluster) as repository:
         sources = find_reachable_members(cluster)
-        with report_phase(f"take a snapshot and write it to {', '.join(stores)}"):
-            return capture_to_stores(request, stores, sources, release_lock)
+        with report_phase(f"take a snapshot and write it to {', '.join(repository.stores)}"):
+            return repository.save(request, sources, release_lock)
 
 
 @task("take-snapshot")

@@ -33,7 +33,15 @@ from tasks.data.snapshots.catalog import (
     read_catalog,
 )
 from tasks.data.snapshots.format.age_keys import DecryptionKeys, find_decryption_keys, load_decryption_keys
-from tasks.data.snapshots.format.marks import MISSING_KEY_ID, Mark, Pin, Unpin, make_verification_mark, write_mark
+from tasks.data.snapshots.format.marks import (
+    MISSING_KEY_ID,
+    Mark,
+    Pin,
+    Unpin,
+    VerifiedContents,
+    make_verification_mark,
+    write_mark,
+)
 from tasks.data.snapshots.format.signing import (
     SigningKey,
     ensure_signing_key,
@@ -64,7 +72,7 @@ from tasks.errors import (
 from tasks.machines.parallel import start_in_daemon_thread
 lazy from tasks.base.local.scratch import local_scratch_directory
 lazy from tasks.data.snapshots.bundle.recovery_bundle import RecoveryBundle, open_intact_bundle, read_intact_bundle
-lazy from tasks.data.snapshots.capture.importing import import_database
+lazy from tasks.data.snapshots.capture.importing import import_database, open_foreign_file
 lazy from tasks.data.snapshots.capture.segment_backlog import (
     list_backlog_segments,
     prepare_segment_backlog_dir,
@@ -82,7 +90,6 @@ lazy from tasks.data.snapshots.download.fetch import download_snapshot
 lazy from tasks.data.snapshots.repository.run_signers import trust_signers_for_run
 lazy from tasks.data.snapshots.stores.phase import StoreResults, apply_store_plan
 lazy from tasks.data.snapshots.stores.probe import StoreProbe, probe_store, write_test_object
-lazy from tasks.data.snapshots.verify.temporary_member import SnapshotInspection
 lazy from tasks.machines.etcd.connect import ReachableMembers
 lazy from tasks.machines.plans.model import Plan
 
@@ -174,6 +181,11 @@ class Repository:
         """Return the repository with the data of further signers, for this run only; see :mod:`.run_signers`."""
         return trust_signers_for_run(self, signers)
 
+    def find(self, selector: str) -> CatalogEntry:
+        """Find a snapshot by its id, or a state by its time; see :func:`find_named_snapshot`. A store has to work."""
+        self.check_any_store_readable()
+        return find_named_snapshot(self.catalogs, selector)
+
     def get_catalog(self, store: str) -> Catalog:
         """Return the catalog of a store; raises if there is no such store, or if it could not be read."""
         selected = self.select([store])
@@ -211,11 +223,14 @@ class Repository:
         """Take a snapshot of the best member, and write it to all stores; see :func:`capture_to_stores`."""
         return capture_to_stores(request, self.stores, sources, on_stored)
 
-    def import_database(self, database: Database, inspection: SnapshotInspection, reason: str) -> StoredSnapshot:
-        """Store a file from elsewhere that was opened; see :mod:`~tasks.data.snapshots.capture.importing`."""
+    def import_file(
+        self, file: Path, scratch: Path, reason: str, etcd_version: str = ""
+    ) -> tuple[StoredSnapshot, VerifiedContents]:
+        """Unpack a file from elsewhere, open it, and store it; see :mod:`~tasks.data.snapshots.capture.importing`."""
+        database, inspection = open_foreign_file(self.cluster, file, scratch, etcd_version)
         request = BackupRequest(self.cluster, None, "imported", str(uuid.uuid4()), describe_local_user(), reason)
         target = UploadTarget.from_cluster(self.cluster, self.stores, on_progress=lambda _progress: None)
-        return import_database(request, target, database, inspection)
+        return import_database(request, target, database, inspection), inspection.contents
 
     def fetch(
         self, entry: CatalogEntry, destination: Path, *, is_durable: bool = False, marks_damage: bool = True
