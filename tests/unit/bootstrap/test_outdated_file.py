@@ -1,10 +1,9 @@
 """Whichever setting has changed since, a plan with the earlier cluster file deletes, grants and reverts nothing."""
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from importlib import import_module
 from pathlib import Path
@@ -13,28 +12,32 @@ from typing import Any
 import pytest
 
 from flows.bootstrap_cluster import confirm_risks
-from flows.declarations.clusters import BootstrapCluster
+from flows.declarations.clusters import BootstrapCluster, DestroyCluster
+from flows.declarations.options import FlowOptions
 from flows.runtime import outdated_file
+from flows.runtime.apply import apply_plan
+from flows.runtime.cluster_flow import DirectFlow
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.setting_history import SettingHistory
-from tasks.base.config.snapshots import RetentionSettings
 from tasks.base.run import Run
+from tasks.data.cluster.locking import cluster_lock
 from tasks.data.cluster.outdated_file import judge_state
 from tasks.data.cluster.state import ClusterState
 from tasks.data.snapshots.bundle.current_file import judge_cluster_file
-from tasks.data.snapshots.stores.directory import DirectoryStore
-from tasks.errors import EtcdFlowsError
+from tasks.errors import EtcdFlowsError, Refused
+from tasks.machines.hosts.env_file import parse_env_file
 from tasks.machines.hosts.history_file import history_file_path
+from tasks.machines.install.actions import WriteConfig
 from tasks.machines.install.config import render_config_files
-from tasks.machines.parallel import ParallelResults
-from tasks.machines.plans.model import Plan, Step, make_plan
+from tasks.machines.pki.writing import WriteCertificates
+from tasks.machines.plans.model import Step, make_plan
 from tasks.machines.plans.phases import host_phase
-from tasks.operations.backup import pruning
 from tasks.operations.shared_steps.users import UserPlan
+from tests.support.config.cluster_files import MINIMAL, load_cluster_text
 from tests.support.config.schema_edits import SETTINGS, make_two_files
 from tests.support.hosts.simulation import SimulatedHosts, bare_host_facts
 from tests.support.members.bootstrap_plans import new_hosts, plan_heartbeat_change
-from tests.support.snapshots.store_builder import TRUSTED, add_stored_snapshot
+from tests.support.members.outdated_site import OutdatedSite, ShownPlan, record
 
 __all__ = ["new_hosts"]
 pytestmark = pytest.mark.slow
@@ -49,15 +52,33 @@ NOT_COMPARED = re.compile(
     |etcd\.(version|existing|client_scheme|peer_scheme|start_timeout)|hosts\.name|name""",
     re.VERBOSE,
 )
+#: A flow finds the members by these, so it can't take them from the members; it may fail for a wrong one.
+LOCATIONS = re.compile(r"hosts\.((peer_)?(listen_)?address|service|prefix|data_dir)|etcd\.(\w+_dir|user)")
 NO_OPTIONS: dict[str, Any] = {}
-
-
-def record(*clusters: Cluster) -> SettingHistory:
-    """The history after backups with these files, each of which was confirmed."""
-    history = SettingHistory()
-    for cluster in clusters:
-        history = judge_cluster_file(cluster, history).record([""])
-    return history
+CONFIRMED: dict[str, Any] = {"confirm": "prod-a"}
+LAST_MEMBER = {"member": "etcd-03", "accept": ("current-data",), **CONFIRMED}
+RUNS: list[tuple[str, dict[str, Any]]] = [
+    ("snapshot-backup", {"plan_only": True}),
+    ("prune-snapshots", {}),
+    ("bootstrap-cluster", {}),
+    ("adopt-cluster", CONFIRMED),
+    ("upgrade-cluster", {}),
+    ("maintain-cluster", {"every": True}),
+    ("renew-certificates", {"every": True}),
+    ("rotate-ca", {"stage": "trust", **CONFIRMED}),
+    ("enable-monitoring", {}),
+    ("enable-monitoring", {"remove": True}),
+    ("prune-data-dirs", CONFIRMED),
+    ("destroy-cluster", CONFIRMED),
+    ("remove-member", LAST_MEMBER),
+    ("disaster-restore", {"snapshot": "latest", "again": True, "accept": ("blocked-peers",), **CONFIRMED}),
+    ("replace-member", LAST_MEMBER),
+    ("add-member", LAST_MEMBER),
+]
+REMOVING_FLOWS = {"enable-monitoring", "prune-data-dirs", "destroy-cluster", "remove-member"}
+NEVER_REFUSED = {"snapshot-backup", "prune-snapshots", "disaster-restore", "replace-member", "add-member"}
+_MONITORED = load_cluster_text(MINIMAL + "monitoring: {host: {machine: etcd-01}}")
+MONITORING: dict[str, Any] = {"monitoring": _MONITORED.monitoring, "monitoring_host": _MONITORED.monitoring_host}
 
 
 @pytest.fixture(params=[name for name in SETTINGS if not NOT_COMPARED.fullmatch(name)])
@@ -68,37 +89,104 @@ def setting(request: pytest.FixtureRequest) -> str:
 def list_file_pairs(setting: str) -> list[tuple[Cluster, Cluster]]:
     """The earlier and the current file: the setting was added, and it was removed."""
     first, second = (cluster.with_version("3.6.16") for cluster in make_two_files(setting))
+    if setting == "monitoring.metrics.scheme":  # https needs authentication
+        first, second = replace(first, clients={}), replace(second, clients={})
     return [(first, second), (second, first)]
 
 
-@pytest.fixture(scope="module")
-def store(tmp_path_factory: pytest.TempPathFactory) -> DirectoryStore:
-    store, now = DirectoryStore("local", tmp_path_factory.mktemp("store"), "prod-a"), datetime.now(UTC)
-    for number in range(4):
-        add_stored_snapshot(store, now - timedelta(hours=9 - number), level="opened")
-    return store
+def list_harms(shown: ShownPlan, site: OutdatedSite, setting: str) -> Iterator[str]:
+    """Yield what a plan deletes, and what it gives the members or clients that the current file does not."""
+    current = site.current
+    for step in shown.plan.steps:
+        if step.name == "prune" or (step.name.startswith(("user-", "enable-auth")) and not step.host):
+            yield step.summary
+        if isinstance(step.action, WriteConfig) and not LOCATIONS.fullmatch(setting):
+            host = current.host(step.host)
+            expected = {file.path: file.content for file in render_config_files(current, host)}
+            for file in step.action.files:
+                if file.path in (host.paths.env_file, host.paths.unit_file):
+                    yield from map(str, read_variables(file.content) ^ read_variables(expected[file.path]))
+        if isinstance(step.action, WriteCertificates):
+            text = repr(step.action.leaves)
+            yield from (name for name in {*site.earlier.pki.extra_sans} - {*current.pki.extra_sans} if name in text)
+            if current.pki.ca_key == "operator" and step.action.copy_ca_key:
+                yield "the CA's key"
+    if shown.users and shown.users != site.users:
+        yield f"the users {shown.users}"
 
 
-def plan_retention(cluster: Cluster, history: SettingHistory, store: DirectoryStore, state_dir: Path) -> Plan:
-    """Of four snapshots, the rules keep three."""
-    retention = RetentionSettings(last=3, hourly=0, daily=0, weekly=0, monthly=0)
-    signing = cluster.snapshots.signing.replace(trusted_keys=(TRUSTED,))
-    snapshots = cluster.snapshots.model_copy(update={"retention": retention, "signing": signing})
-    cluster = replace(cluster, snapshots=snapshots, pki=cluster.pki.replace(state_dir=state_dir))
-    cluster = replace(cluster, file_status=judge_cluster_file(cluster, history))
-    with Run():
-        return pruning.review_stores(cluster, {"local": store}).plan
+def read_variables(content: bytes) -> set[tuple[str, str]]:
+    variables = {"ETCD_METRICS": "basic"} | parse_env_file(content.decode())
+    return set(variables.items())
 
 
-def test_retention_deletes_nothing(
-    setting: str, store: DirectoryStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_no_flow_deletes_grants_or_reverts_anything(
+    setting: str, new_hosts: Callable[..., SimulatedHosts], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pruning, "_read_host_clocks", lambda _hosts: ParallelResults({}, {}))
-    monkeypatch.setattr(pruning, "read_recorded_timelines", lambda _cluster, _hosts: [])
-    for earlier, current in list_file_pairs(setting):
-        assert not plan_retention(earlier, record(earlier, current), store, tmp_path).steps
-    if not setting.endswith("recipients"):  # the stored snapshots are not encrypted
-        assert plan_retention(current, record(earlier, current), store, tmp_path).steps
+    for number, (earlier, current) in enumerate(list_file_pairs(setting)):
+        (directory := tmp_path / str(number)).mkdir()
+        with monkeypatch.context() as patch:
+            site = OutdatedSite(earlier, current, new_hosts(), directory, patch)
+            assert site.plan("prune-snapshots", site.current).plan.steps
+            for flow, options in RUNS:
+                if "member" in options and flow != "remove-member":
+                    site.empty_host(options["member"], is_member=flow == "replace-member")
+                result = plan_or_refuse(site, flow, options)
+                if isinstance(result, ShownPlan):
+                    assert flow not in REMOVING_FLOWS
+                    assert not list(list_harms(result, site, setting)), flow
+                elif result and not LOCATIONS.fullmatch(setting):
+                    assert flow not in NEVER_REFUSED, result
+                    assert "the cluster file is outdated" in result, flow
+
+
+def plan_or_refuse(site: OutdatedSite, flow: str, options: dict[str, Any]) -> ShownPlan | str:
+    """The plan with the earlier file, or the error; empty if that file has no use for the flow."""
+    cluster = replace(site.earlier, **MONITORING) if "remove" in options else site.earlier
+    if flow == "enable-monitoring" and not cluster.monitoring_host:
+        return ""
+    try:
+        return site.plan(flow, cluster, **options)
+    except EtcdFlowsError as error:
+        return f"{flow}: {error}"
+
+
+@pytest.mark.parametrize("was_added", [True, False])
+def test_a_copy_with_earlier_hosts_removes_nothing_and_brings_no_host_back(
+    was_added: bool, new_hosts: Callable[..., SimulatedHosts], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    texts = (MINIMAL, f"{MINIMAL}  - {{name: etcd-04, address: 10.0.0.14}}\n")
+    earlier, current = (
+        load_cluster_text(f"{text}clients: {{}}").with_version("3.6.16") for text in texts[:: 1 if was_added else -1]
+    )
+    site = OutdatedSite(earlier, current, new_hosts(), tmp_path, monkeypatch)
+    assert not site.plan("prune-snapshots", site.earlier).plan.steps
+    for flow, options in (("renew-certificates", NO_OPTIONS), ("destroy-cluster", CONFIRMED)):
+        assert "earlier values of hosts[etcd-04]" in str(plan_or_refuse(site, flow, options))
+    with pytest.raises(Refused, match="is outdated" if was_added else "etcd-04 is not a member"):
+        site.plan("bootstrap-cluster", site.earlier)
+    if not was_added:
+        shown = site.plan("disaster-restore", site.earlier, **dict(RUNS)["disaster-restore"])
+        assert ("etcd-04" in shown.plan.hosts, shown.users) == (False, site.users)
+
+
+def test_a_flow_that_inspects_no_host_is_refused_before_its_first_change(
+    new_hosts: Callable[..., SimulatedHosts], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site = OutdatedSite(*list_file_pairs("receivers.severity")[0], new_hosts(), tmp_path, monkeypatch)
+    plan = make_plan("any", "prod-a", [host_phase("a", "a", [Step("etcd-01", "any", "any")])])
+    monkeypatch.setattr("flows.runtime.cluster_flow.load_flow_cluster", lambda *_: site.earlier)
+
+    def forget_to_inspect(cluster: Cluster, _options: DestroyCluster) -> Any:
+        apply_plan(cluster, plan, cluster_lock(cluster, "any"), lambda _: plan)
+
+    with pytest.raises(Refused, match="the cluster file is outdated"):
+        DirectFlow(DestroyCluster, forget_to_inspect)("prod-a", DestroyCluster(**NO_OPTIONS))
+
+
+def test_all_flows_with_a_plan_are_tried() -> None:
+    names = {declaration.flow.name for declaration in FlowOptions.__subclasses__() if hasattr(declaration, "plan_only")}
+    assert names - {flow for flow, _ in RUNS} == {"restore-keys", "verify-snapshots"}  # they apply no setting
 
 
 def observe_with_earlier_file(earlier: Cluster, current: Cluster, hosts: SimulatedHosts) -> ClusterState:
