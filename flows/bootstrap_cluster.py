@@ -91,7 +91,7 @@ def apply_cluster_file(state: ClusterState, file_version: str, options: Bootstra
     identity = ClusterIdentity.generate()  # used only if the cluster is new
     nodes_to_restart = checks.find_control_planes_to_restart(state)
     is_outdated_restore = bool(options.from_snapshot and state.cluster.file_status.outdated)
-    users = NO_USER_CHANGES if is_outdated_restore else inspect_users(state)
+    users = NO_USER_CHANGES if options.from_snapshot else inspect_users(state)  # a restore has decided on them
 
     @task("compute-plan")
     def compute_plan(facts: Mapping[str, HostFacts]) -> Plan:

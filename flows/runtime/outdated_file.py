@@ -3,9 +3,8 @@
 from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
-from functools import partial
 
-from tasks.base.config.setting_history import ENCRYPTION, compare_with_history
+from tasks.base.config.setting_history import ENCRYPTION, FileStatus
 from tasks.base.config.shared_settings import name_entry
 from tasks.base.messages import Message
 from tasks.base.output.progress import emit
@@ -61,11 +60,12 @@ def record_file_on_hosts(state: ClusterState, confirmed_sections: Collection[str
     if cluster.is_externally_managed or (status.outdated and not confirmed_sections):
         return
     file = replace(status.file, unknown_sections=(*status.file.unknown_sections, ENCRYPTION))
-    history = compare_with_history(file, status.history).record(confirmed_sections)
+    earlier, contradicted = (frozenset(filter(file.covers, names)) for names in (status.earlier, status.contradicted))
+    history = FileStatus(file, status.history, earlier, contradicted).record(confirmed_sections)
     hosts = list(cluster.with_only_hosts(state.facts).hosts)
     has_caught_up = 0 < status.history.get_known_edit(file) < history.get_known_edit(file)
     if not has_caught_up and not status.history.list_changes(file):
         hosts = [host for host in hosts if get_host_history(host, state.facts[host.name]).list_changes(file)]
-    _, errors = run_on_hosts(hosts, in_thread(partial(write_host_history, history=history)))
+    _, errors = run_on_hosts(hosts, in_thread(lambda host: write_host_history(host, state.facts[host.name], history)))
     for name, error in errors.items():
         emit("warning", Message("this cluster file was not recorded as the current one: ", error.message), host=name)

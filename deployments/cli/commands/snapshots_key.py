@@ -13,6 +13,7 @@ from tasks.base.messages import Command, Wording
 from tasks.base.output.blocks import Block, CommandLine, Headline, Verbatim
 from tasks.base.output.plain import format_plain
 from tasks.base.output.report import RenderOnly, Report
+from tasks.base.overrides import Override
 from tasks.data.snapshots import Keyring, Repository, SignatureReplacement
 from tasks.errors import InputError
 from tasks.machines.plans.render import render_plan
@@ -49,7 +50,7 @@ class SigningKeyReport(Report):
             yield Headline(f"{self.cluster}: no backup in these stores needs that key any more", "ok")
             yield Verbatim(f"for a total loss, keep this machine's key with the age key: {self.public_key}")
             next_step = "remove that key from snapshots.signing.trusted_keys on all machines; then take a backup"
-            yield CommandLine(Command("snapshot-backup"), next_step)
+            yield CommandLine(Command("snapshot-backup", "--accept", Override.EARLIER_SETTINGS), next_step)
 
 
 @click.command("key", cls=CommandWithProgress, examples=("prod-a", "prod-a --sign-again ed25519:11qY... --plan"))

@@ -31,7 +31,7 @@ _HOST_SECTIONS = ("etcd.extra", "monitoring")
 #: No confirmation could replace a value of this generation, so its setting is no longer compared.
 _LAST_GENERATION = 10**18 - 1
 _MAX_NAME_CHARS = 400
-_LINE = re.compile(rf"([0-9]{{1,18}}):([-+]|[0-9a-f]{{4}}):([\w.@%#~\[\]-]{{1,{_MAX_NAME_CHARS}}})", re.ASCII)
+_LINE = re.compile(rf"([0-9]{{1,18}}):([-+?]|[0-9a-f]{{4}}):([\w.@%#~\[\]-]{{1,{_MAX_NAME_CHARS}}})", re.ASCII)
 #: Each manifest has the lines, and is limited to 1 MiB. A history that would be larger stays as it is.
 _MAX_HISTORY_BYTES = 400_000
 #: No earlier file can have had no stores. If all are new, the list was replaced, not reverted.
@@ -97,7 +97,7 @@ class FileSettings:
         entries = (name[: match.start() + 1] for match in re.finditer(r"\]\.", name))
         if _HOST_ENTRY.fullmatch(name):  # only the member list shows whether a host has left, or is missing
             return name in self.digests or not self.member_entries.isdisjoint(self.digests)
-        is_unknown = self.get(name) == UNKNOWN or is_in_sections(name, (_COPIES, _USES, *self.unknown_sections))
+        is_unknown = is_in_sections(name, (_COPIES, _USES, *self.unknown_sections))
         return not is_unknown and all(entry in self.digests for entry in entries)
 
     @property
@@ -144,7 +144,12 @@ class SettingHistory:
             if file.covers(name)
             and not self.get_current(name) <= {file.get(name), file.with_defaults.get(name)}
             and _LAST_GENERATION not in self.generations.get(name, {}).values()
+            and not self._may_be_current(name, file.get(name))
         ]
+
+    def _may_be_current(self, name: str, digest: str) -> bool:
+        """A variable may have the text that another copy has confirmed since."""
+        return digest == UNKNOWN and UNKNOWN in self.generations.get(name, {}) and self.get_current(name) != {UNSET}
 
     def with_values(self, digests: Mapping[str, str], copy: FileSettings | None = None) -> SettingHistory:
         """Return the history in which these values are the current ones, and this copy is known to have them all."""

@@ -11,7 +11,7 @@ which it is recognized if it is created again. Likewise, :data:`PASSWORDS_ROLE` 
 
 import hashlib
 from collections.abc import Callable, Collection, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple
 
@@ -30,6 +30,8 @@ from tasks.machines.pki.renewal import host_cert_path
 CREATED_ROLE = "etcd-flows/created"
 #: No user has this role. The keys of its permissions are salted hashes of the passwords that clients have got.
 PASSWORDS_ROLE = "etcd-flows/used-passwords"
+#: Among these, stands for a replaced password that was set by hand, or by release 0.3.0.
+UNKNOWN_RECORD = "unknown"
 _CLIENT_ROLE_PREFIX = "etcd-flows/client/"
 _REMOVED_ROLE_PREFIX = "etcd-flows/removed/"
 #: The common name of the certificate that kubeadm gives its API servers, which keep it when a cluster is adopted.
@@ -161,6 +163,7 @@ class UserChanges:
     Args:
         wrong_passwords: The existing users whose password has to change, and what they have now.
         denied_admins: The declared users that don't get the role root: see :func:`list_server_names`.
+        earlier_passwords: The clients whose password would change to one that they have had before.
     """
 
     declared: Mapping[str, DeclaredUser]
@@ -169,6 +172,7 @@ class UserChanges:
     target: AuthSetup
     wrong_passwords: Mapping[str, PasswordMatch]
     denied_admins: Collection[str]
+    earlier_passwords: Collection[str]
 
     @property
     def enables_auth(self) -> bool:
@@ -272,18 +276,43 @@ def diff_users(
             match = match_password(name, passwords.values.get(name))
             if match != ("same" if user.read_password else "none"):
                 wrong_passwords[name] = match
-    if wrong_passwords or AuthSetup(True, users, roles) != current:  # the record alone is no reason for a change
-        for name in filter(lambda name: declared[name].client, passwords.values):
-            record = compute_password_record(cluster, name, passwords.values[name])
-            roles[PASSWORDS_ROLE] = roles.get(PASSWORDS_ROLE, frozenset()) | {record}
-    return UserChanges(declared, passwords, current, AuthSetup(True, users, roles), wrong_passwords, denied_admins)
+    target, earlier_passwords = AuthSetup(True, users, roles), set[str]()
+    if wrong_passwords or target != current:  # the record alone is no reason for a change
+        records = {
+            name: hash_used_password(cluster, name, value)
+            for name, value in passwords.values.items()
+            if declared[name].client
+        }
+        replaced_names = {name for name in records if current.is_enabled and wrong_passwords.get(name) == "other"}
+        earlier_passwords = {name for name in replaced_names if records[name] in list_password_records(current, name)}
+        unrecorded = [(name, UNKNOWN_RECORD) for name in replaced_names if not list_password_records(current, name)]
+        target = _add_password_records(target, [*records.items(), *unrecorded])
+    return UserChanges(declared, passwords, current, target, wrong_passwords, denied_admins, earlier_passwords)
 
 
-def compute_password_record(cluster: Cluster, user: str, password: Secret) -> Permission:
-    """Return the permission of :data:`PASSWORDS_ROLE` for a password. A guess is as costly as with etcd's own hash."""
+def _add_password_records(setup: AuthSetup, records: Collection[tuple[str, str]]) -> AuthSetup:
+    added = {Permission(f"{PASSWORDS_ROLE}/{user}/{record}".encode(), b"", READ) for user, record in records}
+    permissions = setup.roles.get(PASSWORDS_ROLE, frozenset()) | added
+    return replace(setup, roles={**setup.roles, PASSWORDS_ROLE: permissions}) if added else setup
+
+
+def hash_used_password(cluster: Cluster, user: str, password: Secret) -> str:
+    """Return the record of a password in :data:`PASSWORDS_ROLE`. A guess is about as costly as with etcd's own hash."""
     salt = f"etcd-flows {cluster.name} {user}".encode()
-    digest = hashlib.scrypt(password.reveal().encode(), salt=salt, n=1 << 14, r=8, p=1, dklen=6)
-    return Permission(f"{PASSWORDS_ROLE}/{digest.hex()}".encode(), b"", READ)
+    return hashlib.scrypt(password.reveal().encode(), salt=salt, n=1 << 14, r=8, p=1, dklen=6).hex()
+
+
+def list_password_records(setup: AuthSetup, user: str) -> set[str]:
+    """Return the records of all passwords that a user has had."""
+    keys = (
+        permission.key.decode(errors="replace").rpartition("/") for permission in setup.roles.get(PASSWORDS_ROLE, ())
+    )
+    return {record for start, _, record in keys if start == f"{PASSWORDS_ROLE}/{user}"}
+
+
+def was_removed(setup: AuthSetup, user: str) -> bool:
+    """Whether etcd-flows has removed a user, and it has not been created again."""
+    return _REMOVED_ROLE_PREFIX + user in setup.roles and user not in setup.users
 
 
 def _list_users_made_by_hand(current: AuthSetup, kept_roles: set[str]) -> Iterator[tuple[str, frozenset[str]]]:

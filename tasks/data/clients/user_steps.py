@@ -43,7 +43,9 @@ def describe_user_change(cluster: Cluster, changes: UserChanges, name: str) -> S
     access = "all permissions"
     if client and not client.admin:
         access = f"{'read' if client.read_only else 'read and write'} {', '.join(client.prefixes)}"
-    if name in changes.wrong_passwords:
+    if name in changes.earlier_passwords:
+        login, why = ", an EARLIER password again", "its secret on this machine may be outdated"
+    elif name in changes.wrong_passwords:
         login, why = ", a new password" if user.read_password else ", no password", why and "its old password ends"
     else:
         login = ", with a password" if user.read_password else ""

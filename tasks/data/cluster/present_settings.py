@@ -16,7 +16,7 @@ from tasks.base.config.shared_settings import name_entry, name_item
 from tasks.base.config.values import PathContext
 from tasks.machines.hosts.env_file import parse_env_file
 from tasks.machines.hosts.facts import HostFacts
-from tasks.machines.hosts.history_file import history_file_path
+from tasks.machines.hosts.history_file import list_replaced_digests
 from tasks.machines.install.binaries import with_installed_version
 from tasks.machines.install.host_steps import desired_config_files
 
@@ -53,12 +53,9 @@ def keep_present_settings(cluster: Cluster, facts: Mapping[str, HostFacts]) -> C
 
 
 def list_replaced_settings(cluster: Cluster, facts: Mapping[str, HostFacts]) -> Iterator[str]:
-    """Yield the settings that the file would return to a value which release 0.3.0 has recorded as replaced. Pure.
-
-    Its lines in a host's history are the SHA-256 of ``VARIABLE=value``, or only of the name if it was not set.
-    """
+    """Yield the settings that the file would return to a value which release 0.3.0 has recorded as replaced. Pure."""
     for host in cluster.with_only_hosts(facts).hosts:
-        digests = {line for line in facts[host.name].file(history_file_path(host)).text.split() if ":" not in line}
+        digests = list_replaced_digests(host, facts[host.name])
         if not digests:
             continue
         present, desired = _read_variables(host, facts[host.name]), dict[str, str]()
@@ -74,7 +71,7 @@ def list_replaced_settings(cluster: Cluster, facts: Mapping[str, HostFacts]) -> 
 def _name_setting(variable: str, host: Host, *, is_extra: bool) -> str:
     if variable.startswith("ETCD_AUTO_COMPACTION_"):
         return "etcd.auto_compaction"
-    other_name = name_entry("etcd.extra", variable) if is_extra else name_entry("hosts", host.name)
+    other_name = name_entry("etcd.extra", variable) if is_extra else f"{name_entry('hosts', host.name)}.settings"
     return next((f"etcd.{key}" for key, name in _VARIABLES.items() if name == variable), other_name)
 
 

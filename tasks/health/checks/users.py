@@ -39,6 +39,9 @@ def user_findings(state: ClusterState) -> Iterator[Finding]:
     for name in changes.changed_users:
         if name in changes.ended_users:
             yield Finding.error(f"the user {name} is no longer in the cluster file, but has access", remedy)
+        elif name in changes.earlier_passwords:
+            text = f"the password of {name} in etcd differs from its secret, which has an earlier one"
+            yield Finding.warning(text, Message("update that secret; only if it is right, ", remedy))
         elif name in changes.wrong_passwords:
             yield Finding.warning(f"the password of {name} in etcd differs from its secret", remedy)
         else:

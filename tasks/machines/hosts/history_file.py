@@ -44,8 +44,14 @@ def read_host_histories(cluster: Cluster, hosts: Iterable[Host]) -> list[Setting
     return list(run_on_hosts(list(hosts) if cluster.supports("setup") else [], in_thread(read)).results.values())
 
 
-def write_host_history(host: Host, history: SettingHistory) -> None:
-    """Replace a host's history."""
-    content, owner = "".join(f"{line}\n" for line in sorted(history.lines)).encode(), get_host_kind(host).file_owner
+def list_replaced_digests(host: Host, facts: HostFacts) -> set[str]:
+    """Return the lines of release 0.3.0: the SHA-256 of each ``VARIABLE=value`` or unset variable that it replaced."""
+    return {line for line in get_host_history(host, facts).lines if ":" not in line}
+
+
+def write_host_history(host: Host, facts: HostFacts, history: SettingHistory) -> None:
+    """Replace a host's history; the lines of release 0.3.0 stay."""
+    lines = sorted(history.lines | list_replaced_digests(host, facts))
+    content, owner = "".join(f"{line}\n" for line in lines).encode(), get_host_kind(host).file_owner
     with open_shell(host) as shell:
         shell.write_files([FileWrite(history_file_path(host), content, 0o600, owner, owner)])

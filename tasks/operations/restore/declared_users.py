@@ -19,17 +19,21 @@ from tasks.base.messages import Command, Message, Wording
 from tasks.data.clients.current_clients import select_current_clients
 from tasks.data.clients.declared_users import (
     PASSWORDS_ROLE,
+    UNKNOWN_RECORD,
     UserChanges,
-    compute_password_record,
     declare_users,
     diff_users,
+    hash_used_password,
+    list_password_records,
     list_stored_clients,
     read_passwords,
+    was_removed,
 )
 from tasks.data.clients.issued_certificates import read_issued_certificates
 from tasks.data.clients.user_steps import describe_locked_out_certificates, list_user_notes, list_user_steps
 from tasks.data.cluster.state import ClusterState
 from tasks.data.copies import RestoreSource
+from tasks.data.snapshots import judge_by_catalogs
 from tasks.data.snapshots.database import DatabaseReader, StoredUsers, encode_auth_buckets
 from tasks.machines.etcd.users import AuthSetup, PasswordMatch
 from tasks.machines.hosts.history_file import list_host_histories
@@ -50,7 +54,10 @@ def plan_restored_users(
     state: ClusterState, source: RestoreSource, previous_auth: PreviousAuth | None
 ) -> RestoredUsers:
     """Compare the data with ``clients``; without that section, or without a difference, no bucket is replaced."""
-    cluster, is_outdated = state.cluster, state.cluster.file_status.is_outdated_in("clients")
+    cluster, owner = state.cluster, source.others.owner
+    if owner and owner.name == cluster.name:  # at first, the run has read only a few manifests, and waited only briefly
+        cluster = replace(cluster, file_status=judge_by_catalogs(cluster, source.others.catalogs))
+    is_outdated = cluster.file_status.is_outdated_in("clients")
     if cluster.clients is None and not is_outdated:
         return RestoredUsers(None, {}, ())
     with DatabaseReader.open(source.database.path) as reader:
@@ -64,10 +71,19 @@ def plan_restored_users(
         if clients is None:
             return RestoredUsers(None, {}, ())
         notes += _describe_omitted_clients(cluster, known_clients.keys() - clients.keys())
+    removed_names = [name for name in clients or () if was_removed((read_previous() or stored).setup, name)]
+    notes += (
+        Message(f"{name} was removed, and stays so. To add it again, run: ", Command("bootstrap-cluster"))
+        for name in removed_names
+    )
+    clients = {name: client for name, client in (clients or {}).items() if name not in removed_names}
     cluster = replace(cluster, clients=clients)
     # By user, why it gets the newest known password instead of its secret.
-    reasons: dict[str, Wording] = dict.fromkeys(kept_names, "only the current cluster file has its secret")
-    reasons |= dict.fromkeys(_find_replaced_passwords(cluster, stored, read_previous), "its secret has an earlier one")
+    reasons: dict[str, Wording] = dict.fromkeys(
+        kept_names & clients.keys(), "only the current cluster file has its secret"
+    )
+    is_live = previous_auth is not None and previous_auth.place in ("member", "directory")
+    reasons |= _find_replaced_passwords(cluster, stored, read_previous, is_live=is_live)
 
     def match_password(user: str, password: Secret | None) -> PasswordMatch:
         if user in reasons:
@@ -83,7 +99,10 @@ def plan_restored_users(
         match_password,
         lambda: previous.setup.users if (previous := read_previous()) else {},
     )
-    reasons |= {name: error.message for name, error in changes.passwords.errors.items()}
+    reasons |= {
+        name: Message(error.message, ". To set it after the restore, run: ", Command("bootstrap-cluster"))
+        for name, error in changes.passwords.errors.items()
+    }
     previous = read_previous() if reasons or changes.passwords.values else None
     target, hashes = _add_passwords(source, stored, previous, changes, reasons.keys())
 
@@ -118,18 +137,30 @@ def _add_passwords(
 
 
 def _find_replaced_passwords(
-    cluster: Cluster, stored: StoredUsers, read_previous: Callable[[], StoredUsers | None]
-) -> set[str]:
-    """The clients whose secret has a password that they have had before their newest known one."""
+    cluster: Cluster, stored: StoredUsers, read_previous: Callable[[], StoredUsers | None], *, is_live: bool
+) -> dict[str, Wording]:
+    """The clients whose secret has a password that they have had before their newest known one, with the reason.
+
+    Args:
+        is_live: Whether the hosts show the newest users, so that no password can have been set after these.
+    """
     declared = {name: user for name, user in declare_users(cluster, {}).items() if user.client}
-    names = set[str]()
+    reasons = dict[str, Wording]()
     for name, password in read_passwords(declared).values.items():
         newest = read_previous() or stored
-        if name in newest.hashes and not matches_hash(password, newest.hashes[name]):
-            is_recorded = compute_password_record(cluster, name, password) in newest.setup.roles.get(PASSWORDS_ROLE, ())
-            if is_recorded or matches_hash(password, stored.hashes.get(name, b"")):
-                names.add(name)
-    return names
+        if name not in newest.hashes or matches_hash(password, newest.hashes[name]):
+            continue
+        records = list_password_records(newest.setup, name)
+        if hash_used_password(cluster, name, password) in records or matches_hash(
+            password, stored.hashes.get(name, b"")
+        ):
+            reasons[name] = "its secret has an earlier one: update that secret"
+        elif is_live and UNKNOWN_RECORD in records:
+            reasons[name] = Message(
+                "its secret may have an earlier one; if it has a new one, run afterwards: ",
+                Command("bootstrap-cluster"),
+            )
+    return reasons
 
 
 def _describe_omitted_clients(cluster: Cluster, names: Iterable[str]) -> Iterator[str]:
@@ -151,6 +182,4 @@ def _describe_kept_password(name: str, reason: Wording, *, is_known: bool) -> Me
         if is_known
         else "is LOCKED: it gets no password"
     )
-    return Message(
-        f"{name} {result}, since ", reason, ". To set it after the restore, run: ", Command("bootstrap-cluster")
-    )
+    return Message(f"{name} {result}, since ", reason)

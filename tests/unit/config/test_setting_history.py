@@ -87,7 +87,13 @@ def use(*texts: str) -> SettingHistory:
             id="directories on a host",
         ),
         pytest.param([with_hook("${A:-a}"), with_hook("${B:-b}")], with_hook("${A:-a}"), "", id="variables"),
-        pytest.param([with_hook("a"), with_hook("${B:-b}")], with_hook("a"), "", id="variable on one machine"),
+        pytest.param([with_hook("a"), with_hook("${B:-b}")], with_hook("a"), ".command", id="before the variable"),
+        pytest.param(
+            [with_hook("${B:-b}"), with_hook("a"), with_hook("${B:-b}")],
+            with_hook("a"),
+            "",
+            id="variable on one machine",
+        ),
         pytest.param([keep(100), keep(3) + "# confirmed"], keep(3), "", id="contradiction is decided"),
         pytest.param(
             ["monitoring: {host: {machine: a}, grafana: {port: 3001}}"],

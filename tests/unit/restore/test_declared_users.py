@@ -21,7 +21,7 @@ from tasks.machines.etcd.users import AuthSetup
 from tasks.machines.hosts.facts import FileFact
 from tasks.machines.hosts.history_file import history_file_path
 from tasks.operations.restore import prepare
-from tasks.operations.restore.auth import PreviousAuth
+from tasks.operations.restore.auth import AuthPlace, PreviousAuth
 from tasks.operations.restore.declared_users import plan_restored_users
 from tasks.operations.restore.model import RestoreRequest
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text
@@ -176,3 +176,29 @@ def test_a_file_from_before_clients_revives_no_removed_client(tmp_path: Path, mo
     restore = prepare.prepare_restore(build_cluster_state(outdated, {}, {}, {}, (), ()), source, request, tmp_path)
     with DatabaseReader.open(restore.excerpt) as reader:
         assert {"app", "guest"} & reader.read_users().setup.users.keys() == {"app"}
+
+
+def test_without_any_history_a_removed_client_stays_removed(tmp_path: Path) -> None:
+    earlier, current = (load_cluster_text(f"{MINIMAL}clients: {text}") for text in ("{guest: {admin: true}}", "{}"))
+    setup = AuthSetup()
+    for cluster in (earlier, current):
+        setup = diff_users(cluster, {}, setup, lambda *_: "none").target
+    users, notes = restore_data(StoredUsers(REVISION, setup, {}), earlier, NEWEST, tmp_path)
+    assert ("guest" in users.setup.users, "guest was removed, and stays so" in notes) == (False, True)
+
+
+@pytest.mark.parametrize(("place", "result"), [("member", b"second"), ("snapshot", b"first")])
+def test_a_password_from_before_the_records_returns_only_if_it_may_be_the_newest(
+    place: AuthPlace, result: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = load_cluster_text(MINIMAL + CLIENTS)
+    setup = diff_users(cluster, {}, AuthSetup(), lambda *_: "none").target  # its password is not recorded
+    monkeypatch.setenv("UNSET_PASSWORD", "second")
+    changes = diff_users(cluster, {}, setup, lambda *_: "other")
+    assert not changes.earlier_passwords
+    assert diff_users(cluster, {}, changes.target, lambda *_: "other").earlier_passwords == {"app"}
+
+    monkeypatch.setenv("UNSET_PASSWORD", "first")
+    data = StoredUsers(REVISION, changes.target, {"app": bcrypt.hashpw(b"second", bcrypt.gensalt(4))})
+    users, _ = restore_data(data, cluster, replace(NEWEST, place=place), tmp_path)
+    assert bcrypt.checkpw(result, users.hashes["app"])
