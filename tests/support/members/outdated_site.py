@@ -19,13 +19,12 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.config.setting_history import SettingHistory
 from tasks.base.config.snapshots import RetentionSettings, StoreSettings
 from tasks.data.clients.declared_users import diff_users
-from tasks.data.clients.stored_users import encode_auth_buckets, read_stored_users
 from tasks.data.cluster.member_status import MemberReports
 from tasks.data.copies.loss import Loss
 from tasks.data.copies.restore_source import RestoreSource
 from tasks.data.snapshots.bundle.current_file import judge_cluster_file
 from tasks.data.snapshots.capture.member import manifest_members_from_config
-from tasks.data.snapshots.database.bolt_file import BoltFile
+from tasks.data.snapshots.database import DatabaseReader, encode_auth_buckets
 from tasks.data.snapshots.database.contents import DatabaseEdits, edit_database, read_database_contents
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.machines.etcd.client import EtcdClient
@@ -86,7 +85,10 @@ class OutdatedSite:
             hosts.put(host, history_file_path(host), "\n".join(history.lines).encode(), 0o600)
         hosts.set_responding(*hosts.facts, leader="etcd-01")
         self._state = hosts.inspect()
-        self._views = dict(self._state.views)
+        self._views = {
+            name: replace(view, auth_revision=_AUTH_REVISION, reports_auth_enabled=self.users.is_enabled)
+            for name, view in self._state.views.items()
+        }
         store, lines = DirectoryStore("local", directory, current.name), history.list_lines_for_stores()
         members = manifest_members_from_config(self.current)
         for hours in range(9, 5, -1):
@@ -186,8 +188,8 @@ class OutdatedSite:
         return make_source(path=path, contents=read_database_contents(path), timeline=timeline)
 
     def _note(self, restore: Restore) -> Restore:
-        with BoltFile(restore.excerpt) as file:
-            self._restored_users = read_stored_users(file).setup
+        with DatabaseReader.open(restore.excerpt) as reader:
+            self._restored_users = reader.read_users().setup
         return restore
 
     def _show(self, plan: Plan, _place: str = "") -> NoReturn:

@@ -7,6 +7,7 @@ from dataclasses import replace
 from hashlib import sha256
 from importlib import import_module
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -25,6 +26,7 @@ from tasks.data.cluster.outdated_file import judge_state
 from tasks.data.cluster.state import ClusterState
 from tasks.data.snapshots.bundle.current_file import judge_cluster_file
 from tasks.errors import EtcdFlowsError, Refused
+from tasks.machines.hosts import history_file
 from tasks.machines.hosts.env_file import parse_env_file
 from tasks.machines.hosts.history_file import history_file_path
 from tasks.machines.install.actions import WriteConfig
@@ -32,6 +34,7 @@ from tasks.machines.install.config import render_config_files
 from tasks.machines.pki.writing import WriteCertificates
 from tasks.machines.plans.model import Step, make_plan
 from tasks.machines.plans.phases import host_phase
+from tasks.machines.ssh.shell import FileWrite
 from tasks.operations.shared_steps.users import UserPlan
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text
 from tests.support.config.schema_edits import SETTINGS, make_two_files
@@ -239,6 +242,21 @@ def test_what_release_0_3_0_has_recorded_as_replaced_is_still_outdated(
     assert judge(replace(state, facts=hosts.facts)).cluster.file_status.outdated == expected
 
 
+def test_a_new_record_keeps_that_of_release_0_3_0_and_what_it_shows(
+    new_hosts: Callable[..., SimulatedHosts], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hosts, files = new_hosts(), list[FileWrite]()
+    earlier = load_cluster_text(MINIMAL + "etcd: {log_level: warn}").with_version("3.6.16")
+    observe_with_earlier_file(earlier, load_cluster_text(MINIMAL).with_version("3.6.16"), hosts)
+    line = sha256(b"ETCD_LOG_LEVEL=warn").hexdigest()
+    for host in earlier.hosts:
+        hosts.put(host, history_file_path(host), line.encode(), 0o600)
+    monkeypatch.setattr(history_file, "open_shell", lambda _: nullcontext(SimpleNamespace(write_files=files.extend)))
+    with Run():
+        outdated_file.record_file_on_hosts(judge(hosts.inspect()), ["hosts[etcd-01]"])
+    assert [(line in file.content.decode(), b"log_level" in file.content) for file in files] == [(True, False)] * 3
+
+
 def test_a_change_is_recorded_before_its_first_step(
     new_hosts: Callable[..., SimulatedHosts], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -257,7 +275,7 @@ def test_a_change_is_recorded_before_its_first_step(
     monkeypatch.setattr(module, "inspect_users", lambda _: UserPlan(()))
     monkeypatch.setattr(module, "check_needs", lambda *_, **__: None)
     monkeypatch.setattr(module.checks, "run_preflight_for_plan", lambda *_: ())
-    monkeypatch.setattr(outdated_file, "write_host_history", lambda _host, history: written.append(history))
+    monkeypatch.setattr(outdated_file, "write_host_history", lambda _host, _facts, history: written.append(history))
     with Run(), pytest.raises(KeyboardInterrupt):
         module.apply_cluster_file(state, state.cluster.release.version, BootstrapCluster(**NO_OPTIONS))
     assert [judge_cluster_file(earlier, history).earlier for history in written] == [{"etcd.heartbeat_ms"}] * 3
