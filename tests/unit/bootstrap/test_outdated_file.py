@@ -46,6 +46,7 @@ __all__ = ["new_hosts"]
 pytestmark = pytest.mark.slow
 
 #: What belongs to one machine; credentials; what the members report; and the name, by which the stores are found.
+#: The names of the hosts have a test of their own.
 NOT_COMPARED = re.compile(
     r"""(.*\.)?(ssh|release|retries|client_certificate|client_login)\..*
     |.*\.(directory|state_dir|textfile_directory|textfile_target|rules|ca|connection)
@@ -281,7 +282,7 @@ def test_a_change_is_recorded_before_its_first_step(
     assert [judge_cluster_file(earlier, history).earlier for history in written] == [{"etcd.heartbeat_ms"}] * 3
 
 
-@pytest.mark.parametrize("name", [name for name in SETTINGS if NOT_COMPARED.fullmatch(name)])
+@pytest.mark.parametrize("name", [name for name in SETTINGS if NOT_COMPARED.fullmatch(name) and name != "hosts.name"])
 def test_the_settings_of_one_machine_make_no_file_outdated(name: str) -> None:
     first, second = make_two_files(name)
     assert not judge_cluster_file(first, record(first, second)).outdated
