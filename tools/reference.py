@@ -127,9 +127,19 @@ def _rows(group: JsonSchema, schema: JsonSchema, prefix: str) -> Iterator[tuple[
         key = f"{prefix}{name}{suffix}"
         default = "required" if name in required else "" if inner else _cell(value["default"])
         example = "" if inner else _cell(value["examples"][0])
-        yield f"`{key}`", default, example, value["description"].replace("|", "\\|")
+        default, meaning = _state_default_once(default, value["description"])
+        yield f"`{key}`", default, example, meaning.replace("|", "\\|")
         if inner and inner is not group:  # a jump host's own jump host has the same keys again
             yield from _rows(inner, schema, f"{key}.") if not _is_override(key) else ()
+
+
+def _state_default_once(cell: str, description: str) -> tuple[str, str]:
+    """Return both without a last sentence that only repeats the default, which an editor needs and a table does not."""
+    meaning, _, stated = description.rpartition(" Default: ")
+    if stated == "none." and cell in ("see text", "", "``", "`[]`", "`{}`"):
+        return "none", meaning
+    is_repeated = stated.replace("`", "").removesuffix(".") == cell.strip("`").removesuffix(".0")
+    return cell, meaning if is_repeated else description
 
 
 def _is_override(key: str) -> bool:
