@@ -354,3 +354,16 @@ def test_the_recovered_file_trusts_a_key_of_the_old_one_only_if_the_operator_giv
     result = invoke([*bundle_command, *(f"--signer={signer}" for signer in signers)])
     assert load_cluster(tmp_path / "new/cluster.yaml").cluster.snapshots.signing.trusted_keys == signers
     assert ("trusted_keys lacks 1 key of the old file" in result.output) != is_given
+
+
+def test_one_spoiled_read_of_a_bundle_does_not_refuse_the_recovery(
+    lost_cluster: Cluster, store: DirectoryStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    manifest = add_snapshot_with_bundle(lost_cluster, store)
+    get, spoiled_reads = store.get, [b"the page of a proxy"]
+
+    def get_spoiled_once(key: str, *limit: int) -> bytes:
+        return spoiled_reads.pop() if key.startswith("bundles/") and spoiled_reads else get(key, *limit)
+
+    monkeypatch.setattr(store, "get", get_spoiled_once)
+    assert (find_bundle_id(lost_cluster, store), spoiled_reads) == (manifest.id, [])
