@@ -27,6 +27,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.config.commands import check_cluster_supports
 from tasks.base.config.current_cluster import use_cluster
 from tasks.base.config.secrets import set_secret_block_reader
+from tasks.base.local.scratch import check_scratch_option
 from tasks.base.output.artifacts import publish_blocks
 from tasks.base.output.progress import report_slow_steps
 from tasks.base.output.report import FlowFailed, Report
@@ -86,6 +87,7 @@ class DirectFlow[OptionsT: FlowOptions, ReportT: Report]:
         """Run the flow as part of the current run, publish its report as an artifact, and close its connections."""
         check_override_names(options)
         check_option_times(options, is_deployed=current_run().deployed)
+        check_scratch_option(getattr(options, "scratch", ""))
         current_run().is_plan_only = getattr(options, "plan_only", False)
         current_run().trusted_signers = getattr(options, "trust_signers", ())
         current_run().only_store = getattr(options, "store", "")

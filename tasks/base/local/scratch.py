@@ -15,7 +15,7 @@ from pathlib import Path
 from tasks.base.local.file_locks import hold_lock_file, try_lock
 from tasks.base.messages import Message, Options
 from tasks.base.output.units import format_size
-from tasks.errors import SnapshotError
+from tasks.errors import InputError, SnapshotError
 
 _SCRATCH_DIR_PREFIX = "etcd-flows-scratch-"
 #: Removes a directory when its input ends. Programs that are being killed may still create files there.
@@ -55,6 +55,23 @@ def local_scratch_directory(parent: Path | None = None, *, needed: int = 0) -> I
                 yield scratch_dir
     finally:
         shutil.rmtree(scratch_dir, ignore_errors=True)
+
+
+def check_scratch_option(directory: str) -> None:
+    """Refuse a value of ``--scratch`` in which no directory can be created; later, that would look like a failed run.
+
+    Raises:
+        InputError: None can be created.
+    """
+    if not directory:
+        return
+    try:
+        with local_scratch_directory(Path(directory)):
+            pass
+    except SnapshotError as error:
+        raise InputError(
+            error.message, remedy=Message("correct ", Options("--scratch"), ", or leave it out")
+        ) from error
 
 
 @contextlib.contextmanager
