@@ -2,7 +2,6 @@
 
 from datetime import UTC, datetime
 
-from flows.runtime.notifications import deliver_local_messages
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message, Wording
 from tasks.base.output.incidents import Notification
@@ -15,7 +14,7 @@ lazy from tasks.base.notifications.sending import send_notification
 
 
 def call_heartbeats(cluster: Cluster, obstacle: Wording) -> None:
-    """At the end of a check, call the heartbeat services, unless backups fail or a message is still waiting.
+    """At the end of a check, call the heartbeat services, unless backups fail or messages can't be delivered.
 
     With a monitoring host, Alertmanager makes the calls, for as long as the check's metrics allow it.
 
@@ -27,8 +26,8 @@ def call_heartbeats(cluster: Cluster, obstacle: Wording) -> None:
         return
     if not obstacle and current_run().has_open_incident("snapshot.failed"):
         obstacle = "the last backup has failed"
-    if not obstacle and (not current_run().wait_for_delivery() or deliver_local_messages(cluster)):
-        obstacle = "a receiver has not accepted its messages"
+    if not obstacle and not current_run().wait_for_delivery():  # the check `receivers` judges those that refuse
+        obstacle = "Prefect has not accepted the results of this check"
     if obstacle:
         emit("warning", Message("the heartbeat is not called: ", obstacle))
     if cluster.monitoring_host:  # if both called it, each would hide that the other has stopped

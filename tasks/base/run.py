@@ -292,7 +292,7 @@ class Run:
         return []
 
     def wait_for_delivery(self) -> bool:
-        """Wait while its messages are being sent; returns whether none is left in Prefect."""
+        """Wait while its messages are being sent; returns whether Prefect has accepted all of its reports."""
         return True
 
     def find_last_event(self, event: str, resource: Mapping[str, str]) -> str:

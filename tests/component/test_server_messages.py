@@ -15,6 +15,7 @@ pytestmark = pytest.mark.component
 #: Its own process, for Prefect's settings. Argument: the cluster file, which it completes.
 REFUSE_AND_REPEAT = """
 import sys, time
+from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from prefect import flow
@@ -118,6 +119,19 @@ with get_client(sync_client=True) as client:
     for notice in (news, result):
         incidents.publish_notice(client, notice, cluster, approved)
     assert deliver(cluster) == 0
+    counts = len(steady.bodies), len(notified.bodies)
+
+    # A receiver that refuses an alarm is replaced, and the block refuses its text.
+    flaky.is_down, notified.refused_word = lambda: True, "DROP"
+    successor = cluster.receivers[0].replace(name="successor")
+    before, after = replace(cluster, receivers=cluster.receivers[1:2]), replace(cluster, receivers=(successor,))
+    for current in (before, after, after):
+        fault = make_fault("cluster.unhealthy", "DROP TABLE", "correct it", check="quorum")
+        incidents.apply_check_results(client, CheckResults("prod-a", [fault]), current)
+        deliver(current)
+    assert ["DROP" in message["body"] for message in steady.bodies[counts[0] :]] == [True], steady.bodies
+    assert "has refused the text" in notified.bodies[counts[1]]["body"], notified.bodies
+    del steady.bodies[counts[0] :], notified.bodies[counts[1] :]
 
 assert "is Rejected: rejected by bob" in flaky.bodies[7]["body"]
 assert list_actions("An etcd cluster") == ["trigger", "resolve"], pager.bodies

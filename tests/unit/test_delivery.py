@@ -138,14 +138,14 @@ def test_senders_in_parallel_send_each_message_once(site: Site, monkeypatch: pyt
     assert list_subjects(site.chat) == subjects
 
 
-def test_the_heartbeat_is_withheld_while_a_message_waits(site: Site) -> None:
-    site.chat.is_down = lambda: not site.chat.refused
+def test_a_short_outage_of_a_receiver_does_not_stop_the_heartbeat(site: Site) -> None:
+    site.chat.is_down = lambda: True
     site.queue("fault")
-    call_heartbeats(site.cluster, "")
+    site.deliver()
     call_heartbeats(site.cluster, "there is no backup")
     assert not site.heartbeat.bodies
     call_heartbeats(site.cluster, "")
-    assert (len(site.heartbeat.bodies), list_subjects(site.chat)) == (1, ["fault"])
+    assert len(site.heartbeat.bodies) == 1
 
 
 def test_with_a_monitoring_host_the_check_leaves_the_calls_to_alertmanager(site: Site, tmp_path: Path) -> None:

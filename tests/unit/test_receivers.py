@@ -75,7 +75,7 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
         def do_GET(self) -> None:
             self.send_response(200)
             self.end_headers()
-            self.wfile.write(b"<html>Log in" if self.path == "/login" else b"ok")
+            self.wfile.write(b"\xef\xbb\xbf<!DOCTYPE html>Log in" if self.path == "/login" else b"ok")
 
         def log_message(self, *args: object) -> None:
             pass

@@ -17,7 +17,7 @@ from prefect.client.orchestration import SyncPrefectClient
 from prefect.events.schemas.automations import Automation, AutomationCore
 from pydantic import BaseModel, ValidationError
 
-from tasks.base.notifications.sending import NotAccepted, Request, format_slack_text, post_request
+from tasks.base.notifications.sending import ContentRefused, NotAccepted, Request, format_slack_text, post_request
 from tasks.base.output.incidents import NOTIFY_RECEIVER, Notification
 
 #: Prefix of the names of our automations; others are never changed.
@@ -54,7 +54,7 @@ class Audience(BaseModel):
     def wants(self, message: Notification) -> bool:
         """Whether it gets such a message about one of its clusters."""
         is_urgent_enough = message.severity == "critical" or not self.is_critical_only
-        return message.is_announcement or (is_urgent_enough and (self.style, message.status) != ("opening", "resolved"))
+        return (message.is_announcement or is_urgent_enough) and (self.style, message.status) != ("opening", "resolved")
 
     def find_queue(self, file: str) -> str:
         """Return the name of the queue for its messages about a cluster file; empty if it gets none."""
@@ -121,4 +121,6 @@ def send_through_block(audience: Audience, message: Notification) -> None:
     except NotAccepted:
         raise
     except Exception as error:  # noqa: BLE001 - each type of block has its own errors, and their texts may have the URL
-        raise NotAccepted(f"its block in Prefect has failed ({type(error).__name__})") from None
+        # Nor do they all say why. The blocks of receivers try for seconds, in which an outage may end.
+        refusal = ContentRefused if audience.receiver == NOTIFY_RECEIVER else NotAccepted
+        raise refusal(f"its block in Prefect has failed ({type(error).__name__})") from None

@@ -2,10 +2,11 @@
 
 import hashlib
 import json
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
 
+import httpx
 from prefect.client.orchestration import SyncPrefectClient
 from prefect.client.schemas.filters import FlowRunFilter
 from prefect.events import Event, Resource
@@ -13,10 +14,18 @@ from prefect.exceptions import ObjectNotFound
 from pydantic import ValidationError
 
 from flows.runtime.prefect.links import is_link_for_others
-from flows.runtime.prefect.message_queue import queue_news, read_variables, write_variable
+from flows.runtime.prefect.message_queue import SharedQueue, queue_news, read_variables, write_variable
 from tasks.base.config.cluster import Cluster
 from tasks.base.output.events import EVENT_NAME_PREFIX, EventName, describe_resource
-from tasks.base.output.incidents import CheckResults, IncidentKey, News, OpenIncident, plan_incident_changes
+from tasks.base.output.incidents import (
+    REMINDER_INTERVAL,
+    CheckResults,
+    IncidentKey,
+    News,
+    OpenIncident,
+    QueuedMessage,
+    plan_incident_changes,
+)
 
 _INCIDENT_TAG = "etcd-flows-incident"
 
@@ -39,13 +48,25 @@ def apply_check_results(
         cluster: See :func:`queue_news`.
         run_url: The page of the run that has the results; empty if it has none.
     """
-    cluster_name = results.cluster
-    for incident, text, is_end in plan_incident_changes(read_incidents(client, cluster_name), results):
+    cluster_name, incidents = results.cluster, list(read_incidents(client, results.cluster))
+    if cluster and incidents and results.faults:
+        names = {receiver.name for receiver in cluster.receivers}
+        orphans = [message for message in SharedQueue(client, cluster.name).read() if message.receiver not in names]
+        incidents = [_remind_if_orphaned(incident, orphans) for incident in incidents]
+    for incident, text, is_end in plan_incident_changes(incidents, results):
         if text:
             body = f"{text}\nRun: {run_url}" if is_link_for_others(run_url) else text
             news = News(cluster_name, incident.key, incident.kind, body, is_end)
             publish_news(client, "incident.resolved" if is_end else "incident.opened", news, cluster)
         _store_incident(client, incident, is_end=is_end)
+
+
+def _remind_if_orphaned(incident: OpenIncident, orphans: Iterable[QueuedMessage]) -> OpenIncident:
+    """If its last message waits for a receiver that has been replaced, the present ones may not know of it."""
+    message_id = News(incident.cluster, incident.key, incident.kind, "").to_notification().id
+    if any(orphan.notification.id == message_id and orphan.queued >= incident.reported for orphan in orphans):
+        return incident.model_copy(update={"reported": incident.reported - REMINDER_INTERVAL})
+    return incident
 
 
 def publish_news(
@@ -55,7 +76,8 @@ def publish_news(
     queue_news(client, news, cluster, is_for_receivers=is_for_receivers)
     resource = Resource(describe_resource(news.cluster, news.kind.severity))
     event = Event(event=f"{EVENT_NAME_PREFIX}{name}", resource=resource, payload=news.to_payload())
-    client.request("POST", "/events", json=[event.model_dump(mode="json")])
+    with suppress(httpx.HTTPStatusError):  # or the caller would queue the message again and again
+        client.request("POST", "/events", json=[event.model_dump(mode="json")])
 
 
 def publish_notice(client: SyncPrefectClient, news: News, cluster: Cluster | None, run_id: str) -> None:
@@ -65,7 +87,7 @@ def publish_notice(client: SyncPrefectClient, news: News, cluster: Cluster | Non
     """
     if cluster and news.is_announcement:
         close_ended_approvals(client, cluster, applied_run_id=run_id)
-    publish_news(client, "notice", news, cluster)
+    publish_news(client, "announcement" if news.is_announcement else "notice", news, cluster)
     if not news.is_announcement:
         earlier = (incident for incident in read_incidents(client, news.cluster) if incident.key == news.key)
         run_ids, now = {run_id, *(cause for incident in earlier for cause in incident.causes)}, datetime.now(UTC)
@@ -93,7 +115,8 @@ def close_ended_approvals(client: SyncPrefectClient, cluster: Cluster, applied_r
             ends += [f"Run {applied_run_id} was approved."] if applied_run_id in incident.causes else []
             lines = [f"{cluster.name}: {incident.key.check} no longer waits for approval."]
             text = "\n".join([*lines, *(end.partition("\n")[0].removesuffix(": ") for end in ends)])
-            publish_news(client, "notice", News(cluster.name, incident.key, incident.kind, text, is_end=True), cluster)
+            news = News(cluster.name, incident.key, incident.kind, text, is_end=True)
+            publish_news(client, "announcement", news, cluster)
             _store_incident(client, incident, is_end=True)
 
 

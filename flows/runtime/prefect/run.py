@@ -101,7 +101,7 @@ class PrefectRun(Run, OverviewWriter):
         self.attempt = flow_run.run_count or 1
         self._outbox = ArtifactOutbox()
         self._graph = TaskGraph()
-        self._deliveries: list[Future[bool]] = []
+        self._deliveries: list[Future[None]] = []
 
     @property
     def overview_url(self) -> str:
@@ -183,7 +183,9 @@ class PrefectRun(Run, OverviewWriter):
         if self.deployed:
             request = partial(publish_notice, news=news, cluster=self.cluster, run_id=self.id)
         else:
-            request = partial(publish_news, name="notice", news=news, cluster=self.cluster, is_for_receivers=False)
+            request = partial(
+                publish_news, name="announcement", news=news, cluster=self.cluster, is_for_receivers=False
+            )
         self._report(news.cluster, request, is_patient=is_patient)
 
     def _report(self, file: str, request: Callable[[SyncPrefectClient], None], *, is_patient: bool = True) -> None:
@@ -234,8 +236,9 @@ class PrefectRun(Run, OverviewWriter):
         """Wait for the API as :meth:`close` does, and for the receivers up to :data:`DELIVERY_PATIENCE_SECONDS`."""
         if not self._outbox.flush(wait=self.deployed):
             return False
-        are_delivered = [delivery.result() for delivery in self._deliveries]
-        return all(are_delivered[-2:])  # the last one for each queue
+        for delivery in self._deliveries:
+            delivery.result()
+        return True
 
     def find_last_event(self, event: str, resource: Mapping[str, str]) -> str:
         """Ask the API. If that fails, return this run's id: a repeated message is better than a missing one."""
@@ -258,11 +261,9 @@ class PrefectRun(Run, OverviewWriter):
             self.wait_for_delivery()
 
 
-def _deliver(source: Cluster | str, patience_seconds: float) -> bool:
-    """Return whether no message is left."""
-    with suppress(httpx.HTTPError, PrefectException):
-        return not deliver_shared_messages(source, patience_seconds)
-    return False
+def _deliver(source: Cluster | str, patience_seconds: float) -> None:
+    with suppress(httpx.HTTPError, PrefectException):  # the messages stay
+        deliver_shared_messages(source, patience_seconds)
 
 
 @contextmanager

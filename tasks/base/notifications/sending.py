@@ -1,6 +1,7 @@
 """One attempt to hand a message to a receiver, in that receiver's format. No error contains a secret."""
 
 import html
+import re
 import smtplib
 import ssl
 from collections.abc import Iterator
@@ -30,6 +31,7 @@ TIMEOUT_SECONDS = 10.0
 #: Seconds for a receiver to answer once it has the message: some do their work first.
 ANSWER_SECONDS = 45.0
 _MAX_REDIRECTS = 5
+_WEB_PAGE = re.compile(rb"<(!doctype|html|head|body|meta|script|form)\b", re.IGNORECASE)
 #: On this port, a mail server expects TLS from the start, without STARTTLS (RFC 8314).
 IMPLICIT_TLS_PORT = 465
 _OPSGENIE_PRIORITIES: dict[Severity, str] = {"critical": "P1", "warning": "P3", "info": "P5"}
@@ -187,7 +189,7 @@ def post_request(request: Request) -> None:
     if not response.is_success:
         refusal = ContentRefused if response.status_code in _CONTENT_STATUSES else NotAccepted
         raise refusal(f"HTTP status {response.status_code}")
-    if response.request.method == "GET" and response.content.lstrip().startswith(b"<"):
+    if response.request.method == "GET" and _WEB_PAGE.search(response.content):
         raise NotAccepted("it redirects to a web page, such as that of a login")
 
 

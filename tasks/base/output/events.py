@@ -37,6 +37,7 @@ EventName = Literal[
     "incident.opened",
     "incident.resolved",
     "notice",
+    "announcement",
 ]
 
 
@@ -112,7 +113,8 @@ EVENT_DESCRIPTIONS: Mapping[EventName, tuple[str, str]] = {
     ),
     "incident.opened": ("a check fails for the first time, for another cause, or still after a day", _MESSAGE),
     "incident.resolved": ("the check of an open incident has passed", _MESSAGE),
-    "notice": ("a plan waits for approval, or a restore or a repair has ended", _MESSAGE),
+    "notice": ("a plan waits for approval", _MESSAGE),
+    "announcement": ("a plan no longer waits for approval, or a restore or a repair has ended", _MESSAGE),
 }
 
 
