@@ -15,8 +15,8 @@ from flows.runtime.cluster_flow import cluster_flow
 from tasks.base.config.cluster import Cluster
 from tasks.base.overrides import Override
 from tasks.base.run import task
+from tasks.data.retention import review_stores
 from tasks.data.snapshots import Repository
-from tasks.operations.backup.pruning import remove_old_snapshots, review_stores
 from tasks.operations.monitoring.publishing import publish_metrics
 
 _publish_metrics = task("publish-metrics")(publish_metrics)
@@ -25,13 +25,10 @@ _publish_metrics = task("publish-metrics")(publish_metrics)
 @cluster_flow(PruneSnapshots)
 def prune_snapshots(cluster: Cluster, options: PruneSnapshots) -> PruneReport:
     with Repository.connect(cluster) as repository:
-        stores = (repository.select([options.store]) if options.store else repository).stores
-        allows_mass_removal = Override.MASS_REMOVAL in options.accept
+        selected = repository.select([options.store]) if options.store else repository
         # This also computes and publishes the plan.
-        review = review_stores(cluster, stores, options.remove, allows_mass_removal=allows_mass_removal)
-        if options.plan_only:
-            return PruneReport.from_review(review)
-
-        outcome = remove_old_snapshots(cluster, stores, review)  # one task for each store
-        _publish_metrics(cluster, repository=repository)
-    return PruneReport.from_review(review, outcome)
+        review = review_stores(selected, options.remove, allows_mass_removal=Override.MASS_REMOVAL in options.accept)
+        if not options.plan_only:
+            review = review.apply()  # one task for each store
+            _publish_metrics(cluster, repository=repository)
+    return PruneReport.from_review(review, applied=not options.plan_only)

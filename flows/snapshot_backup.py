@@ -11,7 +11,7 @@ To follow a backup through the source:
 4. :mod:`tasks.data.snapshots.capture.upload`: one member after the other; first the data, then the signed manifest.
 5. :mod:`tasks.data.snapshots.capture.member`: reading the snapshot from one member.
 6. :mod:`tasks.data.snapshots.capture.pipeline`: through zstd and age to a temporary file, which all stores read.
-7. :mod:`tasks.operations.backup.pruning`: removing old snapshots.
+7. :mod:`tasks.data.retention.pruning`: removing old snapshots.
 
 Prefect entrypoint: ``flows.snapshot_backup.snapshot_backup``
 In a checkout, also: ``flows/snapshot_backup.py:snapshot_backup``

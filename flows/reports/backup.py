@@ -12,13 +12,13 @@ from tasks.base.output.blocks import Block, Headline, Notes, Table, Text, Tone
 from tasks.base.output.report import RenderOnly, Report, ReportPart, Seconds
 from tasks.base.output.units import format_duration, format_size
 from tasks.data.copies.retention_rules import KEPT_FOR_ITS_REASON
+from tasks.data.retention import describe_removed
 from tasks.data.snapshots import CompletedBackup, Manifest, VerificationLevel
 from tasks.health.checks.keys import decryption_findings
 from tasks.machines.etcd.connect import CaptureMethod, get_capture_method
 from tasks.machines.plans.model import Plan
 from tasks.operations.backup.phases import Backup
 from tasks.operations.backup.run import PublishedBackup
-from tasks.operations.backup.snapshot_removal import describe_removed, list_retention_warnings
 
 
 class SourceMemberModel(ReportPart):
@@ -209,7 +209,7 @@ def _list_warnings(backup: Backup) -> list[Wording]:
     if lost_keys := backup.comparison.lost_keys:
         warnings.append(Message(f"{lost_keys.text}; ", lost_keys.remedy(backup.cluster)))
     if backup.prune_review:
-        warnings += list_retention_warnings(backup.prune_review.store_reviews)
+        warnings += backup.prune_review.warnings
         catalogs = [review.catalog for review in backup.prune_review.store_reviews]
         findings = decryption_findings(backup.cluster, catalogs)
         warnings += [Message(finding.text, "; ", finding.remedy) for finding in findings if finding.level != "ok"]

@@ -5,19 +5,11 @@ from typing import Literal
 
 from flows.reports.common import PlanModel, PlannedReport
 from tasks.base.messages import Message, Wording
-from tasks.base.output.blocks import Block, Headline, Table, Text
+from tasks.base.output.blocks import Block, Headline, Text
 from tasks.base.output.report import RenderOnly, ReportPart
 from tasks.base.output.units import format_size, plural
-from tasks.data.copies import RetentionDecision
+from tasks.data.retention import PruneReview, RetentionReview
 from tasks.errors import EtcdFlowsError
-from tasks.operations.backup.pruning import (
-    MAX_TABLE_ROWS,
-    RETENTION_HEADINGS,
-    PruneOutcome,
-    PruneReview,
-    format_retention_rows,
-)
-from tasks.operations.backup.snapshot_removal import RetentionReview
 
 
 class RetentionDecisionModel(ReportPart):
@@ -31,18 +23,6 @@ class RetentionDecisionModel(ReportPart):
     reasons: list[Wording]
     locked_until: str | None
     bytes: int
-
-    @classmethod
-    def from_decision(cls, decision: RetentionDecision, size_bytes: int) -> RetentionDecisionModel:
-        """Describe the decision about a snapshot that has this size in its store."""
-        return cls(
-            id=decision.id,
-            taken=decision.candidate.taken_at.isoformat(),
-            verdict=decision.verdict,
-            reasons=list(decision.reasons),
-            locked_until=decision.until.isoformat() if decision.until else None,
-            bytes=size_bytes,
-        )
 
 
 class PrunedStore(ReportPart):
@@ -62,13 +42,20 @@ class PrunedStore(ReportPart):
     review: RenderOnly[RetentionReview]
 
     @classmethod
-    def from_review(cls, review: RetentionReview, outcome: PruneOutcome) -> PrunedStore:
+    def from_review(cls, review: RetentionReview, outcome: PruneReview) -> PrunedStore:
         """Describe the decisions for one store, and what was removed from it."""
         return cls(
             store=review.store,
             where=review.catalog.where,
             snapshots=[
-                RetentionDecisionModel.from_decision(decision, review.snapshot_bytes(decision.id))
+                RetentionDecisionModel(
+                    id=decision.id,
+                    taken=decision.candidate.taken_at.isoformat(),
+                    verdict=decision.verdict,
+                    reasons=list(decision.reasons),
+                    locked_until=decision.until.isoformat() if decision.until else None,
+                    bytes=review.snapshot_bytes(decision.id),
+                )
                 for decision in review.decisions.all
             ],
             orphans=sorted(review.orphans),
@@ -88,16 +75,14 @@ class PruneReport(PlannedReport):
     store_errors: RenderOnly[Mapping[str, EtcdFlowsError]]
 
     @classmethod
-    def from_review(cls, review: PruneReview, outcome: PruneOutcome | None = None) -> PruneReport:
-        """Describe a review and its outcome; that is None if the plan was only shown."""
-        applied = outcome is not None
-        outcome = outcome or PruneOutcome(removed={}, swept={}, errors=review.errors)
+    def from_review(cls, review: PruneReview, *, applied: bool) -> PruneReport:
+        """Describe a review and, if it was applied, its outcome."""
         return cls(
             plan=PlanModel.from_plan(review.plan, "store"),
             applied=applied,
-            stores=[PrunedStore.from_review(store_review, outcome) for store_review in review.store_reviews],
-            failed={name: error.message for name, error in outcome.errors.items()},
-            store_errors=outcome.errors,
+            stores=[PrunedStore.from_review(store_review, review) for store_review in review.store_reviews],
+            failed={name: error.message for name, error in review.errors.items()},
+            store_errors=review.errors,
         )
 
     @property
@@ -126,9 +111,9 @@ class PruneReport(PlannedReport):
 
     def _render_store(self, store: PrunedStore) -> Iterator[Block]:
         yield Text(f"{store.store} ({store.where}): {self._count_decisions(store)}")
-        yield Table.of(RETENTION_HEADINGS, format_retention_rows(store.review, store.removed))
-        if len(store.snapshots) > MAX_TABLE_ROWS:
-            yield Text(f"... and {len(store.snapshots) - MAX_TABLE_ROWS} older; --json shows all", indent=2)
+        yield (table := store.review.build_table(store.removed))
+        if older_count := len(store.snapshots) - len(table.rows):
+            yield Text(f"... and {older_count} older; --json shows all", indent=2)
         ids_in_table = store.review.decisions.ids_to_remove
         for step in self.plan.steps:
             if step.host == store.store and step.name not in ids_in_table:

@@ -12,9 +12,9 @@ from tasks.base.messages import Command, Wording
 from tasks.base.output.blocks import Block, CommandLine
 from tasks.base.output.plain import format_plain
 from tasks.base.output.report import RenderOnly, Report, ReportPart
+from tasks.data.retention import review_deleted_snapshots
 from tasks.data.snapshots import open_repository
 from tasks.machines.plans.render import render_plan
-from tasks.operations.backup.undelete import review_deleted_snapshots
 
 
 class PlannedRecovery(ReportPart):

@@ -28,6 +28,7 @@ from tasks.base.output.progress import emit
 from tasks.base.run import current_run, task
 from tasks.data.cluster.locking import capture_lock
 from tasks.data.copies import CopySurvey
+from tasks.data.retention import review_stores
 from tasks.data.snapshots import (
     ChangeWatcher,
     Keyring,
@@ -46,7 +47,6 @@ from tasks.machines.etcd.watch import HistoryReplaced, RestoredExternally, Revis
 from tasks.machines.parallel import start_in_daemon_thread
 from tasks.operations.backup.auth_snapshots import AuthSnapshots, find_stored_auth
 from tasks.operations.backup.base_snapshot import lock_against_backups, take_base_snapshot
-from tasks.operations.backup.pruning import apply_retention
 from tasks.operations.backup.recording_status import RecordingStatus
 from tasks.operations.backup.resume_point import ResumePoint, find_outdated_base_snapshot, find_resume_point
 from tasks.operations.monitoring.publishing import publish_metrics
@@ -416,6 +416,6 @@ def renew_base_snapshot(recorder: ChangeRecorder, damage: str) -> None:
                 reason = damage or f"the changes since {outdated_id} are large or cover more than a day"
                 with capture_lock(recorder.cluster, "continuous-backup"):
                     recorder.add_snapshot(reason)
-                apply_retention(recorder.cluster, repository.stores)
+                review_stores(repository, is_manual=True).apply()
     except EtcdFlowsError as error:
         emit("warning", Message("could not create a full snapshot, or remove old ones: ", error.message))

@@ -17,6 +17,7 @@ from tasks.base.output.units import format_age, format_size, plural
 from tasks.base.run import Pending
 from tasks.data.copies import BackupComparison, compare_new_backup
 from tasks.data.copies.missing_data import build_confirmation_command
+from tasks.data.retention import PruneReview, review_stores
 from tasks.data.snapshots import (
     BackupRequest,
     Catalog,
@@ -29,7 +30,6 @@ from tasks.data.snapshots import (
     StoreResults,
     VerificationLevel,
 )
-from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.verify import verify_and_record
 from tasks.errors import EtcdFlowsError, SnapshotError, StoreError, raise_if_errors
 from tasks.machines.etcd.connect import ReachableMembers, get_capture_method
@@ -39,8 +39,6 @@ from tasks.machines.parallel import collect_results
 from tasks.machines.plans.model import PhaseFailure, Recovery, RunContext, Step
 from tasks.machines.plans.phases import ClusterPhase
 from tasks.machines.timelines.record import Timeline
-from tasks.operations.backup.pruning import PruneReview, review_stores, sweep_store
-from tasks.operations.backup.snapshot_removal import prune_store
 
 _CAPTURE_METHODS = {"stream": "streamed over gRPC", "host": "saved there and copied over SSH"}
 
@@ -355,10 +353,7 @@ def plan_retention_review(backup: Backup) -> ClusterPhase:
     def review(_context: RunContext) -> None:
         is_manual = backup.snapshot.manifest.kind != "scheduled"
         backup.prune_review = review_stores(
-            backup.cluster,
-            backup.stores_with_snapshot.stores,
-            is_manual=is_manual,
-            known_catalogs=backup.comparison.catalogs,
+            backup.stores_with_snapshot, is_manual=is_manual, known_catalogs=backup.comparison.catalogs
         )
 
     settings, is_outdated = backup.cluster.snapshots, bool(backup.cluster.file_status.outdated)
@@ -388,14 +383,13 @@ def plan_snapshot_pruning(backup: Backup) -> StorePhase:
     """Remove what the review has selected from each store. A store that lacks the new snapshot keeps all old ones."""
     summary = "remove the other snapshots, unless scheduled backups do that"
     steps = tuple(Step(name, "prune", summary) for name in backup.locations if not backup.cluster.file_status.outdated)
-    return StorePhase("prune-store", "remove old snapshots", steps, partial(_prune, backup))
+    return StorePhase("prune-store", "remove old snapshots", steps, lambda store, _: _prune(backup, store.name))
 
 
-def _prune(backup: Backup, store: SnapshotStore, _steps: tuple[Step, ...]) -> Iterator[str]:
+def _prune(backup: Backup, name: str) -> Iterator[str]:
     review = backup.prune_review
     assert review is not None  # noqa: S101 - the previous phase has set it
-    if store.name in review.errors:
-        raise review.errors[store.name]
-    if not review.is_left_to_schedule and not backup.comparison.recording_errors:
-        yield from prune_store(store, tuple(step for step in review.plan.steps if step.host == store.name))
-        sweep_store(store, review.reviewed_at)
+    if name in review.errors:
+        raise review.errors[name]
+    if not backup.comparison.recording_errors:
+        yield from review.apply_to_store(name)

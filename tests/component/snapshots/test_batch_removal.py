@@ -6,13 +6,13 @@ from datetime import timedelta
 import pytest
 
 from tasks.base.config.snapshots import RetentionSettings
+from tasks.data.retention.snapshot_removal import plan_prune, prune_store, review_retention
 from tasks.data.snapshots import Manifest
 from tasks.data.snapshots.format.manifest import manifest_key
 from tasks.data.snapshots.format.marks import Pin, write_mark
 from tasks.data.snapshots.stores.s3 import S3Store
 from tasks.errors import StoreError
 from tasks.machines.plans.model import Step
-from tasks.operations.backup.snapshot_removal import plan_prune, prune_store, review_retention
 from tests.support.s3.proxy import FaultProxy
 from tests.support.s3.server import S3Server
 from tests.support.snapshots.store_builder import KEY, NOW, add_stored_snapshot, read_store_catalog

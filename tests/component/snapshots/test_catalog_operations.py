@@ -17,6 +17,8 @@ from flows.reports.prune import PruneReport
 from tasks.base.config.snapshots import RetentionSettings
 from tasks.base.local.scratch import local_scratch_directory
 from tasks.data.copies.latest import find_snapshot
+from tasks.data.retention import PruneReview
+from tasks.data.retention.snapshot_removal import plan_prune, review_retention
 from tasks.data.snapshots import BackupRequest, CatalogEntry, Manifest
 from tasks.data.snapshots.capture.importing import import_database
 from tasks.data.snapshots.capture.upload import UploadTarget
@@ -32,8 +34,6 @@ from tasks.errors import InputError, SnapshotError
 from tasks.machines.etcd.members import HashKV
 from tasks.machines.releases.etcd_tools import LocalEtcdBinaries
 from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS
-from tasks.operations.backup.pruning import PruneReview
-from tasks.operations.backup.snapshot_removal import plan_prune, review_retention
 from tests.support.cli.outputs import assert_matches_schema, invoke
 from tests.support.etcd.members import Member, require_binaries
 from tests.support.s3.server import S3Server
@@ -178,7 +178,9 @@ def test_in_a_locked_bucket_a_prune_waits_and_then_only_hides(
     assert decision.until <= end
     assert f"the first until {decision.until:%Y-%m-%d %H:%M} UTC" in " ".join(map(str, plan.notes))
     assert "1 locked, to be removed later" in str(
-        PruneReport.from_review(PruneReview(plan, tuple(locked_reviews), {}, TODAY))
+        PruneReport.from_review(
+            PruneReview(make_repository(store), plan, tuple(locked_reviews), {}, TODAY), applied=False
+        )
     )
     time.sleep(max(0.0, (end - datetime.now(UTC)).total_seconds()))
     plan = plan_prune("prod-a", [review_retention(store, read_store_catalog(store), settings, datetime.now(UTC))])

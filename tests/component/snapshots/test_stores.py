@@ -12,14 +12,14 @@ import pytest
 
 from tasks.base.config.snapshots import RetentionSettings
 from tasks.base.run import Run
+from tasks.data.retention.snapshot_removal import plan_prune, prune_store, review_retention
+from tasks.data.retention.undelete import apply_undelete_step, find_snapshots_to_undelete, plan_undelete
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.data.snapshots.stores.probe import probe_store
 from tasks.data.snapshots.stores.s3 import S3Store
 from tasks.data.snapshots.stores.s3_upload import MIN_PART_BYTES
 from tasks.errors import StoreConflict, StoreCorrupt, StoreError, StoreMissing
-from tasks.operations.backup.snapshot_removal import plan_prune, prune_store, review_retention
-from tasks.operations.backup.undelete import apply_undelete_step, find_snapshots_to_undelete, plan_undelete
 from tests.support.s3.server import unreachable_endpoint
 from tests.support.snapshots import store_builder
 from tests.support.snapshots.store_builder import NOW, add_stored_snapshot, read_store_catalog

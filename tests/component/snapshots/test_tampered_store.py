@@ -19,6 +19,8 @@ from tasks.base.local.state_dir import cluster_state_dir
 from tasks.data.cluster.authority import recover_ca
 from tasks.data.copies.fetch_source import fetch_source
 from tasks.data.copies.restore_source import SnapshotChoice
+from tasks.data.retention.object_removal import RemoveStoreObjects
+from tasks.data.retention.snapshot_removal import plan_prune, review_retention
 from tasks.data.snapshots import Repository, find_recovery_bundle, open_repository
 from tasks.data.snapshots.format.age_keys import load_encryption_keys
 from tasks.data.snapshots.format.marks import FailedDrill, write_mark
@@ -27,9 +29,7 @@ from tasks.data.snapshots.segments.packing import pack_and_verify_segments
 from tasks.errors import EtcdFlowsError
 from tasks.health.observe import Observation
 from tasks.machines.pki.authority import load_ca
-from tasks.operations.backup.object_removal import RemoveStoreObjects
 from tasks.operations.backup.resume_point import ResumePoint, find_resume_point
-from tasks.operations.backup.snapshot_removal import plan_prune, review_retention
 from tests.lab.releases import VERSIONS
 from tests.lab.system import wait_until
 from tests.support.etcd.loopback import CLI, NAMES, LoopbackCluster, run_loopback_cluster

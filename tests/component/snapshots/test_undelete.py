@@ -11,14 +11,14 @@ import pytest
 from tasks.base.config.snapshots import RetentionSettings
 from tasks.base.copy_id import shorten_snapshot_id
 from tasks.data.copies.latest import find_snapshot
+from tasks.data.retention.snapshot_removal import plan_prune, prune_store, review_retention
+from tasks.data.retention.undelete import apply_undelete_step, find_snapshots_to_undelete, plan_undelete
 from tasks.data.snapshots import Catalog
 from tasks.data.snapshots.format.manifest import manifest_key
 from tasks.data.snapshots.segments.files import encode_segment, merge_segments
 from tasks.data.snapshots.stores.s3 import S3Store
 from tasks.errors import InputError, Refused
 from tasks.health.checks.stores import store_catalog_finding
-from tasks.operations.backup.snapshot_removal import plan_prune, prune_store, review_retention
-from tasks.operations.backup.undelete import apply_undelete_step, find_snapshots_to_undelete, plan_undelete
 from tests.support.cli.outputs import assert_matches_schema, invoke
 from tests.support.s3.server import S3Server
 from tests.support.snapshots.segments import MINUTE, make_changes

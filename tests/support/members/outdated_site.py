@@ -22,7 +22,7 @@ from tasks.data.clients.declared_users import diff_users
 from tasks.data.cluster.member_status import MemberReports
 from tasks.data.copies.loss import Loss
 from tasks.data.copies.restore_source import RestoreSource
-from tasks.data.snapshots.bundle.current_file import judge_cluster_file
+from tasks.data.snapshots import judge_cluster_file
 from tasks.data.snapshots.capture.member import manifest_members_from_config
 from tasks.data.snapshots.database import DatabaseReader, encode_auth_buckets
 from tasks.data.snapshots.database.contents import DatabaseEdits, edit_database, read_database_contents
@@ -147,9 +147,9 @@ class OutdatedSite:
             "flows.join_member.run_join_preflight": lambda *_: (),
             "flows.snapshot_backup.rank_members": lambda _: make_reachable_members(*statuses),
             "flows.snapshot_backup.read_host_histories": self._read_histories,
-            "tasks.operations.backup.pruning.read_host_histories": self._read_histories,
-            "tasks.operations.backup.pruning._read_host_clocks": lambda _: ParallelResults({}, {}),
-            "tasks.operations.backup.pruning.read_recorded_timelines": lambda *_: [],
+            "tasks.data.retention.pruning.read_host_histories": self._read_histories,
+            "tasks.data.retention.pruning._read_host_clocks": lambda _: ParallelResults({}, {}),
+            "tasks.data.retention.pruning.read_recorded_timelines": lambda *_: [],
             "flows.disaster_restore.fetch_restore_source": lambda _state, _request, scratch: self._fetch(scratch),
             "tasks.data.copies.restore_source.RestoreSource.compute_loss": lambda *_, **__: Loss(),
         }
@@ -200,7 +200,7 @@ _MODULES_WITH_PLANS = (
     *("flows.adopt_cluster", "flows.bootstrap_cluster", "flows.destroy_cluster", "flows.disaster_restore"),
     *("flows.enable_monitoring", "flows.join_member", "flows.maintain_cluster", "flows.prune_data_dirs"),
     *("flows.remove_member", "flows.renew_certificates", "flows.rotate_ca", "flows.snapshot_backup"),
-    *("flows.upgrade_cluster", "tasks.operations.backup.pruning"),
+    *("flows.upgrade_cluster", "tasks.data.retention.pruning"),
 )
 
 

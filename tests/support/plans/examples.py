@@ -26,13 +26,13 @@ from flows.upgrade_cluster import plan_upgrade
 from tasks.base.config.snapshots import RetentionSettings, SnapshotSettings, StoreSettings
 from tasks.data.cluster.keyspace import Keyspace
 from tasks.data.cluster.state import ClusterState, build_cluster_state
+from tasks.data.retention.snapshot_removal import plan_prune, review_retention
 from tasks.data.snapshots import Repository
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.machines.pki.authority import create_ca
 from tasks.machines.pki.rotation_files import prepare_rotation_stage, read_ca_rotation
 from tasks.machines.plans.model import Plan, concatenate_plans
 from tasks.operations.backup.phases import Backup
-from tasks.operations.backup.snapshot_removal import plan_prune, review_retention
 from tasks.operations.maintenance.old_data_dirs import DataDirPruning, OldDataDir
 from tasks.operations.membership.removal import prepare_removal
 from tasks.operations.monitoring.member_metrics import plan_member_metrics

@@ -1,8 +1,8 @@
 """Applying single steps of a plan of retention."""
 
+from tasks.data.retention.snapshot_removal import prune_store
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.machines.plans.model import Step
-from tasks.operations.backup.snapshot_removal import prune_store
 
 
 def apply_prune_step(store: SnapshotStore, step: Step) -> bool:

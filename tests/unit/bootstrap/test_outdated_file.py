@@ -24,7 +24,7 @@ from tasks.base.run import Run
 from tasks.data.cluster.locking import cluster_lock
 from tasks.data.cluster.outdated_file import judge_state
 from tasks.data.cluster.state import ClusterState
-from tasks.data.snapshots.bundle.current_file import judge_cluster_file
+from tasks.data.snapshots import judge_cluster_file
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.machines.hosts import history_file
 from tasks.machines.hosts.env_file import parse_env_file

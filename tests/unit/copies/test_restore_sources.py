@@ -9,9 +9,9 @@ import pytest
 
 from tasks.base.config.snapshots import ContinuousBackupSettings, RetentionSettings
 from tasks.data.copies.restore_sources import find_unfinished_sources
+from tasks.data.retention.snapshot_removal import review_retention
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.machines.timelines.record import Timeline, TimelineSource
-from tasks.operations.backup.snapshot_removal import review_retention
 from tests.support.snapshots.segments import add_base_snapshot, add_segments, make_changes
 from tests.support.snapshots.store_builder import NOW, add_stored_snapshot, read_store_catalog
 

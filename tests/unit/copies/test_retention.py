@@ -11,11 +11,11 @@ from tasks.data.copies.data_copy import Difference
 from tasks.data.copies.latest import find_snapshot
 from tasks.data.copies.lost_keys import find_newly_lost_keys
 from tasks.data.copies.marks import make_difference_mark
+from tasks.data.retention.snapshot_removal import review_retention
 from tasks.data.snapshots import Manifest
 from tasks.data.snapshots.format.marks import write_mark
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import Refused
-from tasks.operations.backup.snapshot_removal import review_retention
 from tests.support.snapshots.store_builder import KEY, NOW, add_stored_snapshot, read_store_catalog
 
 DAY = timedelta(days=1)

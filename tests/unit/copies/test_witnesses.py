@@ -11,6 +11,7 @@ from tasks.data.copies.marks import make_continuation_mark
 from tasks.data.copies.stored_copies import list_stored_copies
 from tasks.data.copies.witness_removal import select_unseen_witnesses
 from tasks.data.copies.witnesses import list_continuation_marks, list_witnesses
+from tasks.data.retention.snapshot_removal import review_retention
 from tasks.data.snapshots import Manifest
 from tasks.data.snapshots.capture.witness_records import WitnessRecord
 from tasks.data.snapshots.format.manifest import manifest_key
@@ -18,7 +19,6 @@ from tasks.data.snapshots.format.marks import Equal, write_mark
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.machines.etcd.members import HashKV
 from tasks.machines.timelines.record import TimelineSource, new_timeline
-from tasks.operations.backup.snapshot_removal import review_retention
 from tests.support.config.etcd_specs import make_cluster
 from tests.support.snapshots.store_builder import KEY, NOW, add_stored_snapshot, read_store_catalog
 

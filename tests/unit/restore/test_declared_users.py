@@ -12,7 +12,7 @@ from tasks.base.config.setting_history import SettingHistory
 from tasks.data.clients.declared_users import diff_users, list_stored_clients
 from tasks.data.cluster.state import build_cluster_state
 from tasks.data.copies.restore_source import SnapshotChoice
-from tasks.data.snapshots.bundle.current_file import judge_cluster_file
+from tasks.data.snapshots import judge_cluster_file
 from tasks.data.snapshots.database.bolt_file import create_empty_bolt_file
 from tasks.data.snapshots.database.contents import DatabaseEdits, edit_database, read_database_contents
 from tasks.data.snapshots.database.reader import DatabaseReader, StoredUsers, encode_auth_buckets

@@ -8,6 +8,7 @@ import pytest
 
 from tasks.base.copy_id import new_snapshot_id
 from tasks.data.copies.latest import find_skipped_newer_snapshots, find_snapshot
+from tasks.data.retention.snapshot_removal import resolve_snapshot_names
 from tasks.data.snapshots import BackupRequest, VerifiedContents
 from tasks.data.snapshots.capture.member import SnapshotCapture, build_source_facts
 from tasks.data.snapshots.capture.upload import UploadTarget, store_snapshot
@@ -17,7 +18,6 @@ from tasks.data.snapshots.format.signing import format_public_key
 from tasks.data.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import InputError, Refused
-from tasks.operations.backup.snapshot_removal import resolve_snapshot_names
 from tests.support.config import etcd_specs as specs
 from tests.support.snapshots.samples import member_status
 from tests.support.snapshots.store_builder import (

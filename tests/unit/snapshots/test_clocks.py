@@ -8,14 +8,14 @@ import pytest
 
 from tasks.base.config.snapshots import RetentionSettings
 from tasks.data.copies.latest import find_skipped_newer_snapshots, find_snapshot
+from tasks.data.retention import pruning
+from tasks.data.retention.pruning import choose_retention_time
+from tasks.data.retention.snapshot_removal import review_retention
 from tasks.data.snapshots.catalog import find_recoverable_snapshots
 from tasks.data.snapshots.format.manifest import manifest_key
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import Refused
 from tasks.machines.ssh.shell import Shell
-from tasks.operations.backup import pruning
-from tasks.operations.backup.pruning import choose_retention_time
-from tasks.operations.backup.snapshot_removal import review_retention
 from tests.support.hosts.local_cluster import make_local_cluster
 from tests.support.snapshots.store_builder import NOW, add_stored_snapshot, read_store_catalog
 

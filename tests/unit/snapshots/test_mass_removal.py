@@ -9,15 +9,15 @@ from typing import Any
 
 import pytest
 
-from flows.checks.retention import retention_findings
 from tasks.base.config.load import load_cluster
 from tasks.base.config.snapshots import ContinuousBackupSettings, RetentionSettings
 from tasks.base.findings import Finding
 from tasks.data.copies.mass_removal import describe_mass_removal
 from tasks.data.copies.retention_rules import RetentionCandidate, decide_retention
+from tasks.data.retention import RetentionReview, retention_findings
+from tasks.data.retention.snapshot_removal import plan_prune, prune_store, review_retention
 from tasks.data.snapshots.stores.base import ObjectInfo
 from tasks.data.snapshots.stores.directory import DirectoryStore
-from tasks.operations.backup.snapshot_removal import RetentionReview, plan_prune, prune_store, review_retention
 from tests.support.cli.outputs import invoke
 from tests.support.members.verdicts import list_broken_store_promises
 from tests.support.snapshots.segments import add_base_snapshot, add_segments, make_changes

@@ -11,6 +11,7 @@ import pytest
 from tasks.base.config.recovery_target import RecoveryTarget, parse_recovery_target
 from tasks.base.config.snapshots import RetentionSettings
 from tasks.data.copies.latest import find_snapshot
+from tasks.data.retention.snapshot_removal import review_retention
 from tasks.data.snapshots import CatalogEntry, SegmentWriter
 from tasks.data.snapshots.database.bolt_file import BoltEditor, BoltFile
 from tasks.data.snapshots.database.contents import append_checksum
@@ -23,7 +24,6 @@ from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import EtcdFlowsError, InputError, Refused, SnapshotDamaged
 from tasks.operations.backup import resume_point
 from tasks.operations.backup.resume_point import ResumePoint, find_outdated_base_snapshot, find_resume_point
-from tasks.operations.backup.snapshot_removal import review_retention
 from tests.support.snapshots.encryption import KEYS, RECIPIENTS
 from tests.support.snapshots.etcd_tools import create_empty_database
 from tests.support.snapshots.segments import (

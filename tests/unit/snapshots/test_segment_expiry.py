@@ -8,10 +8,10 @@ import pytest
 
 from tasks.base.config.snapshots import ContinuousBackupSettings, RetentionSettings
 from tasks.data.copies.change_retention import find_segments_before_base
+from tasks.data.retention.snapshot_removal import find_expired_segments, review_retention
 from tasks.data.snapshots import Catalog, CatalogEntry, ChangeSegment
 from tasks.data.snapshots.catalog.status import derive_status
 from tasks.data.snapshots.stores.directory import DirectoryStore
-from tasks.operations.backup.snapshot_removal import find_expired_segments, review_retention
 from tests.support.snapshots.store_builder import make_manifest
 
 HOUR, DAY = 3600, 86400

@@ -9,6 +9,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from tasks.base.config.snapshots import RetentionSettings
+from tasks.data.retention.snapshot_removal import review_retention
 from tasks.data.snapshots import EncryptionKeys
 from tasks.data.snapshots.bundle import recovery_bundle
 from tasks.data.snapshots.format.manifest import manifest_key
@@ -17,7 +18,6 @@ from tasks.data.snapshots.segments import files as segments
 from tasks.data.snapshots.stores.base import ObjectInfo
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import ManifestError, StoreError
-from tasks.operations.backup.snapshot_removal import review_retention
 from tests.support.snapshots.bundles import cluster_with_ca, make_bundle
 from tests.support.snapshots.encryption import KEYS
 from tests.support.snapshots.segments import add_segments, make_changes

@@ -9,12 +9,14 @@ manifest; so if such objects include a pin, someone else has removed the manifes
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import MAXYEAR, datetime, timedelta
+from textwrap import shorten
 
 from tasks.base.config.backup_age import is_future_dated
 from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.config.snapshots import ContinuousBackupSettings, RetentionSettings
 from tasks.base.copy_id import check_name_unambiguous, shorten_snapshot_id
-from tasks.base.messages import Command, Message, Wording, join_messages
+from tasks.base.messages import Command, Message, Options, Wording, join_messages
+from tasks.base.output.blocks import Table
 from tasks.base.output.progress import emit
 from tasks.base.output.units import format_size, format_time, plural
 from tasks.base.overrides import Override
@@ -24,6 +26,8 @@ from tasks.data.copies.mass_removal import describe_mass_expiry, describe_mass_r
 from tasks.data.copies.restore_sources import find_source_segments, find_unfinished_sources
 from tasks.data.copies.retention import assess_snapshots, list_retention_candidates, may_expire_changes
 from tasks.data.copies.retention_rules import decide_retention
+from tasks.data.retention.findings import future_dated_findings, stopped_retention_finding
+from tasks.data.retention.object_removal import RemoveStoreObjects, remove_objects
 from tasks.data.snapshots import Catalog, ChangeSegment, StorePhase
 from tasks.data.snapshots.catalog import extend_entry_to_last_change
 from tasks.data.snapshots.format.manifest import manifest_key
@@ -33,8 +37,6 @@ from tasks.errors import InputError, Refused
 from tasks.machines.parallel import ContextThreadPool
 from tasks.machines.plans.model import Plan, Step, make_plan
 from tasks.machines.timelines.record import Timeline
-from tasks.operations.backup.object_removal import RemoveStoreObjects, remove_objects
-from tasks.operations.backup.retention_findings import future_dated_findings, stopped_retention_finding
 
 #: Maximum time of a capture, or a copy to a store, from the first byte to the manifest.
 MAX_CAPTURE_DURATION = timedelta(days=2)
@@ -43,6 +45,11 @@ PRUNE_FLOW_NAME = "prune-snapshots"
 #: Name of the step that removes stored changes; the others have the id of their snapshot.
 _CHANGES_STEP = "changes"
 _MAX_NAMED_SNAPSHOTS = 10
+#: Maximum rows of a table of snapshots; ``--json`` has all.
+MAX_TABLE_ROWS = 200
+#: Maximum characters for what is wrong with a snapshot; ``snapshots show`` prints all of it.
+_MAX_NOTE_LENGTH = 60
+_VERDICT_LABELS = {"keep": "keep", "remove": "remove", "later": "locked"}
 
 
 @dataclass(frozen=True)
@@ -65,6 +72,20 @@ class RetentionReview:
     def snapshot_bytes(self, snapshot_id: str) -> int:
         """Return the bytes that a snapshot's data, marks and bundle take in the store."""
         return sum(entry.bytes for entry in self.catalog.objects.get(snapshot_id, ()))
+
+    def build_table(self, removed_ids: Collection[str] = ()) -> Table:
+        """What happens to each snapshot, newest first; at most :data:`MAX_TABLE_ROWS` rows."""
+        rows = (
+            (
+                "removed" if decision.id in removed_ids else _VERDICT_LABELS[decision.verdict],
+                decision.id,
+                format_time(decision.candidate.taken_at),
+                format_size(self.snapshot_bytes(decision.id)),
+                _explain_decision(decision),
+            )
+            for decision in self.decisions.all[:MAX_TABLE_ROWS]
+        )
+        return Table.of(("", "snapshot", "taken", "stored size", "why"), rows)
 
 
 def review_retention(
@@ -380,3 +401,15 @@ def _review_notes(review: RetentionReview) -> list[Wording]:
 
 def _format_lock_end(moment: datetime) -> str:
     return "a legal hold ends" if moment.year == MAXYEAR else f"{moment:%Y-%m-%d %H:%M} UTC"
+
+
+def _explain_decision(decision: RetentionDecision) -> Wording:
+    candidate = decision.candidate
+    if candidate.invalid_reason and decision.verdict == "keep" and not candidate.pinned:
+        return Message(
+            "only ",
+            Options("--remove"),
+            f" removes it: {shorten(candidate.invalid_reason, _MAX_NOTE_LENGTH, placeholder=' ...')}",
+        )
+    lock_note = f"; locked until {decision.until:%Y-%m-%d %H:%M} UTC" if decision.until else ""
+    return join_messages(", ", decision.reasons) + lock_note

@@ -1,32 +1,46 @@
 """Apply retention to the stores of a cluster: review them, and remove old snapshots.
 
-The rules and the plan are in :mod:`tasks.data.copies.retention` and :mod:`tasks.operations.backup.snapshot_removal`.
+The rules and the plan are in :mod:`tasks.data.copies.retention` and :mod:`tasks.data.retention.snapshot_removal`.
 """
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from textwrap import shorten
 
 from tasks.base.config.cluster import Cluster, Host
-from tasks.base.messages import Command, Message, Options, Wording, join_messages
+from tasks.base.findings import Finding
+from tasks.base.messages import Command, Message, Options
 from tasks.base.output.artifacts import publish_blocks
-from tasks.base.output.blocks import Table
 from tasks.base.output.progress import emit
-from tasks.base.output.units import format_age, format_size, format_time
+from tasks.base.output.units import format_age
 from tasks.base.run import task
 from tasks.base.untrusted_input import translate_parse_errors
 from tasks.data.cluster.facts import read_recorded_timelines
-from tasks.data.copies import RetentionDecision
-from tasks.data.copies.mass_removal import keep_all_but_named
+from tasks.data.copies.mass_removal import describe_mass_expiry, describe_mass_removal, keep_all_but_named
+from tasks.data.copies.retention import list_retention_candidates
+from tasks.data.copies.retention_rules import decide_retention
+from tasks.data.retention.findings import future_dated_findings, stopped_retention_finding
+from tasks.data.retention.snapshot_removal import (
+    MAX_CAPTURE_DURATION,
+    RetentionReview,
+    find_expired_segments,
+    find_valid_copies_of_damaged,
+    has_recent_scheduled_backup,
+    list_retention_warnings,
+    plan_prune,
+    prune_store,
+    resolve_snapshot_names,
+    review_retention,
+)
 from tasks.data.snapshots import Catalog, advise_on_outdated_file, judge_by_catalogs, judge_cluster_file
 from tasks.data.snapshots.capture.withheld_uploads import list_withheld_stores
 from tasks.data.snapshots.catalog import note_missing_keys, read_catalog
 from tasks.data.snapshots.format.signing import load_trusted_public_keys
+from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.stores.base import SnapshotStore
-from tasks.data.snapshots.stores.phase import apply_store_plan, is_transient_store_error
-from tasks.errors import EtcdFlowsError, InputError, Refused, raise_if_errors
+from tasks.data.snapshots.stores.phase import is_transient_store_error
+from tasks.errors import EtcdFlowsError, InputError, Refused, StoreError, raise_if_errors
 from tasks.machines.hosts.history_file import read_host_histories
 from tasks.machines.parallel import ParallelResults, collect_results, in_thread, run_on_hosts
 from tasks.machines.plans.model import Plan
@@ -34,23 +48,9 @@ from tasks.machines.plans.render import publish_plan
 from tasks.machines.ssh.pool import is_host_responding
 from tasks.machines.ssh.shell import open_shell
 from tasks.machines.timelines.record import Timeline
-from tasks.operations.backup.snapshot_removal import (
-    MAX_CAPTURE_DURATION,
-    RetentionReview,
-    find_valid_copies_of_damaged,
-    has_recent_scheduled_backup,
-    plan_prune,
-    resolve_snapshot_names,
-    review_retention,
-)
 
-#: Maximum rows of a table of snapshots; ``--json`` has all.
-MAX_TABLE_ROWS = 200
-#: Maximum characters for what is wrong with a snapshot; ``snapshots show`` prints all of it.
-_MAX_NOTE_LENGTH = 60
 #: How far this machine's clock may be ahead of all hosts, and still count for retention.
 _MAX_CLOCK_LEAD = timedelta(days=1)
-_VERDICT_LABELS = {"keep": "keep", "remove": "remove", "later": "locked"}
 
 _read_catalog = task("read-catalog", retry_if=is_transient_store_error)(read_catalog)
 _review_retention = task("review-store", retry_if=is_transient_store_error)(review_retention)
@@ -62,21 +62,46 @@ class PruneReview:
 
     Args:
         store_reviews: The reviews of the stores that could be read.
-        errors: The errors of the other stores, by name.
-        is_left_to_schedule: Whether the plan must not be applied, since the next scheduled backup removes snapshots.
+        errors: The errors of the other stores, by name; once it is applied, also of those that could not be changed.
+        is_left_to_schedule: Whether applying it changes nothing, since the next scheduled backup removes snapshots.
+        removed, swept: Once it is applied: the ids of snapshots, or ``changes``; the interrupted uploads. By store.
     """
 
+    repository: Repository = field(repr=False)
     plan: Plan
     store_reviews: tuple[RetentionReview, ...]
     errors: Mapping[str, EtcdFlowsError]
     reviewed_at: datetime
     is_left_to_schedule: bool = False
+    removed: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    swept: Mapping[str, Sequence[str]] = field(default_factory=dict)
+
+    @property
+    def warnings(self) -> list[Message]:
+        """Where retention has stopped, and which snapshots are still dated in the future, each with what to do."""
+        return list_retention_warnings(self.store_reviews)
+
+    def apply(self) -> PruneReview:
+        """Apply the plan, then remove interrupted uploads; return the review with the outcome."""
+        if self.is_left_to_schedule:
+            return self
+        results, stores = self.repository.apply(self.plan), self.repository.stores
+        errors = {**self.errors, **results.errors}
+        swept = {name: sweep_store(store, self.reviewed_at) for name, store in stores.items() if name not in errors}
+        return replace(self, errors=errors, removed=results.changed, swept=swept)
+
+    def apply_to_store(self, name: str) -> Iterator[str]:
+        """Do that in one store, as a part of another plan; yield the name of each step that has removed something."""
+        if self.is_left_to_schedule:
+            return
+        store = self.repository.stores[name]
+        yield from prune_store(store, tuple(step for step in self.plan.steps if step.host == name))
+        sweep_store(store, self.reviewed_at)
 
 
 @task("review-retention")
 def review_stores(
-    cluster: Cluster,
-    stores: Mapping[str, SnapshotStore],
+    repository: Repository,
     named_ids: Collection[str] = (),
     *,
     is_manual: bool = False,
@@ -95,6 +120,7 @@ def review_stores(
     Raises:
         InputError, Refused: A named snapshot does not exist, or must be kept.
     """
+    cluster, stores = repository.cluster, repository.stores
     clocks, clock_errors = _read_host_clocks(cluster.hosts)
     now = choose_retention_time(datetime.now(UTC), clocks.values())
     hosts = [host for host in cluster.hosts if host.name not in clock_errors]
@@ -132,7 +158,7 @@ def review_stores(
         )
     plan = plan_prune(cluster.name, store_reviews)
     _publish_decisions(plan, store_reviews)
-    return PruneReview(plan, store_reviews, errors, now, is_left_to_schedule)
+    return PruneReview(repository, plan, store_reviews, errors, now, is_left_to_schedule)
 
 
 def _read_catalogs(
@@ -246,38 +272,9 @@ def _publish_decisions(plan: Plan, store_reviews: Iterable[RetentionReview]) -> 
         emit("info", note)
     publish_plan(plan, "store")
     for review in store_reviews:
-        table = Table.of(RETENTION_HEADINGS, format_retention_rows(review))
-        publish_blocks(f"retention-{review.store}", plan.cluster, [table], f"Retention in {review.store}")
-
-
-#: The columns of :func:`format_retention_rows`.
-RETENTION_HEADINGS = ("", "snapshot", "taken", "stored size", "why")
-
-
-def format_retention_rows(review: RetentionReview, removed_ids: Collection[str] = ()) -> list[tuple[Wording, ...]]:
-    """What happens to each snapshot of a store, newest first; at most :data:`MAX_TABLE_ROWS` rows."""
-    return [
-        (
-            "removed" if decision.id in removed_ids else _VERDICT_LABELS[decision.verdict],
-            decision.id,
-            format_time(decision.candidate.taken_at),
-            format_size(review.snapshot_bytes(decision.id)),
-            _explain_decision(decision),
+        publish_blocks(
+            f"retention-{review.store}", plan.cluster, [review.build_table()], f"Retention in {review.store}"
         )
-        for decision in review.decisions.all[:MAX_TABLE_ROWS]
-    ]
-
-
-def _explain_decision(decision: RetentionDecision) -> Wording:
-    candidate = decision.candidate
-    if candidate.invalid_reason and decision.verdict == "keep" and not candidate.pinned:
-        return Message(
-            "only ",
-            Options("--remove"),
-            f" removes it: {shorten(candidate.invalid_reason, _MAX_NOTE_LENGTH, placeholder=' ...')}",
-        )
-    lock_note = f"; locked until {decision.until:%Y-%m-%d %H:%M} UTC" if decision.until else ""
-    return join_messages(", ", decision.reasons) + lock_note
 
 
 @task("sweep-store", "sweep {store.name}", is_transient_store_error)
@@ -294,31 +291,35 @@ def sweep_store(store: SnapshotStore, now: datetime) -> tuple[str, ...]:
         return ()
 
 
-@dataclass(frozen=True)
-class PruneOutcome:
-    """What was removed from the stores; all mappings are by the store's name.
+def retention_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> Iterator[Finding]:
+    """Yield a warning for the snapshots that are dated in the future, and for each store in which retention stops.
 
     Args:
-        removed: Ids of snapshots, or ``changes``.
-        swept: Interrupted uploads.
-        errors: The errors of the stores that could not be read or changed.
+        catalogs: The catalogs of the stores that could be read.
     """
+    now = datetime.now(UTC)
+    yield from future_dated_findings(catalogs, now, cluster)
+    for catalog in catalogs:
+        try:
+            mass_removal = _predict_mass_removal(cluster, catalog, catalogs, now)
+        except StoreError as error:
+            text = Message(f"it is unknown whether retention has stopped in {catalog.store}: ", error.message)
+            yield Finding.warning(text, error.remedy or "")
+            continue
+        if mass_removal:
+            yield stopped_retention_finding(catalog.store, mass_removal, now, cluster)
 
-    removed: Mapping[str, Sequence[str]]
-    swept: Mapping[str, Sequence[str]]
-    errors: Mapping[str, EtcdFlowsError]
 
-
-def remove_old_snapshots(cluster: Cluster, stores: Mapping[str, SnapshotStore], review: PruneReview) -> PruneOutcome:
-    """Apply the plan of a review, then remove interrupted uploads. If a store fails, the others continue."""
-    results = apply_store_plan(cluster, review.plan, stores)
-    errors = {**review.errors, **results.errors}
-    swept = {name: sweep_store(store, review.reviewed_at) for name, store in stores.items() if name not in errors}
-    return PruneOutcome(results.changed, swept, errors)
-
-
-def apply_retention(cluster: Cluster, stores: Mapping[str, SnapshotStore]) -> None:
-    """Remove old snapshots after another flow has stored one, unless scheduled backups do that."""
-    review = review_stores(cluster, stores, is_manual=True)
-    if not review.is_left_to_schedule:
-        remove_old_snapshots(cluster, stores, review)
+def _predict_mass_removal(cluster: Cluster, catalog: Catalog, catalogs: Sequence[Catalog], now: datetime) -> str:
+    """The inventory and the store's locks only keep more, so they are asked only if the rules alone remove most."""
+    settings, changes = cluster.snapshots.get_store_retention(catalog.store), cluster.snapshots.continuous
+    decisions = decide_retention(list_retention_candidates(catalog), settings, now)
+    removed_snapshots = describe_mass_removal(decisions, settings.max_age, now)
+    removed_changes = describe_mass_expiry(catalog, find_expired_segments(catalog, changes, now))
+    if not removed_snapshots and not removed_changes:
+        return ""
+    other_catalogs = [other for other in catalogs if other is not catalog]
+    with Repository.connect(cluster, catalog.store) as repository:
+        store = repository.stores[catalog.store]
+        review = review_retention(store, catalog, settings, now, (), other_catalogs, changes=changes)
+    return review.mass_removal
