@@ -11,11 +11,12 @@ from threading import Thread
 
 import pytest
 
+from tasks.data.copies import find_snapshot
 from tasks.data.copies.change_retention import find_segments_before_base
-from tasks.data.copies.latest import find_latest_stored_state, find_snapshot
+from tasks.data.copies.latest import find_latest_stored_state
 from tasks.data.snapshots import Catalog, CatalogEntry, ChangeSegment
 from tasks.data.snapshots.catalog.status import BackupStatus
-from tasks.data.snapshots.database.contents import DatabaseContents, DatabaseLease
+from tasks.data.snapshots.database import DatabaseContents, DatabaseLease
 from tasks.data.snapshots.repository import newest_stored_time
 from tasks.data.snapshots.segments.chains import SegmentIndex
 from tasks.data.snapshots.stores.directory import DirectoryStore

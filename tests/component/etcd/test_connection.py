@@ -13,7 +13,8 @@ import pytest
 from tasks.base.config.current_cluster import use_cluster
 from tasks.base.config.hosts import ClientLogin
 from tasks.base.config.secrets import SecretRef
-from tasks.data.snapshots.database.contents import DatabaseEdits, edit_database
+from tasks.data.snapshots.database import DatabaseEdits
+from tasks.data.snapshots.database.contents import edit_database
 from tasks.errors import AccessDenied, HostError
 from tasks.machines.etcd.connect import connect_endpoint, connect_member
 from tasks.machines.etcd.connection import MemberConnection

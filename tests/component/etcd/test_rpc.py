@@ -17,7 +17,8 @@ import pytest
 from tasks.base.config.hosts import ClientLogin
 from tasks.base.config.secrets import SecretRef
 from tasks.base.findings import Finding
-from tasks.data.snapshots.database.contents import DatabaseEdits, edit_database
+from tasks.data.snapshots.database import DatabaseEdits
+from tasks.data.snapshots.database.contents import edit_database
 from tasks.errors import AccessDenied, HealthCheckFailed, TransientHostError
 from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.etcd.etcdctl import EtcdctlConnection

@@ -18,7 +18,7 @@ import pytest
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.load import load_cluster
 from tasks.data.cluster.keyspace import ALL_KEYS_RANGE, Keyspace, current_keyspace, open_snapshot_keyspace
-from tasks.data.copies.latest import find_snapshot
+from tasks.data.copies import find_snapshot
 from tasks.data.kubernetes.keys import parse_kubernetes_metadata
 from tasks.data.snapshots import open_repository
 from tasks.errors import HostError, InputError, TransientHostError

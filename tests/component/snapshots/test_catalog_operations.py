@@ -16,13 +16,13 @@ import pytest
 from flows.reports.prune import PruneReport
 from tasks.base.config.snapshots import RetentionSettings
 from tasks.base.local.scratch import local_scratch_directory
-from tasks.data.copies.latest import find_snapshot
+from tasks.data.copies import find_snapshot
 from tasks.data.retention import PruneReview
 from tasks.data.retention.snapshot_removal import plan_prune, review_retention
 from tasks.data.snapshots import BackupRequest, CatalogEntry, Manifest
 from tasks.data.snapshots.capture.importing import import_database
 from tasks.data.snapshots.capture.upload import UploadTarget
-from tasks.data.snapshots.database.file import Database
+from tasks.data.snapshots.database import Database
 from tasks.data.snapshots.download.fetch import download_snapshot
 from tasks.data.snapshots.download.store_copy import copy_snapshot
 from tasks.data.snapshots.stores.base import SnapshotStore

@@ -10,13 +10,8 @@ from pathlib import Path
 import pytest
 
 from tasks.base.local.scratch import local_scratch_directory
-from tasks.data.snapshots.database.contents import (
-    DatabaseContents,
-    DatabaseEdits,
-    append_checksum,
-    edit_database,
-    read_database_contents,
-)
+from tasks.data.snapshots.database import DatabaseContents, DatabaseEdits
+from tasks.data.snapshots.database.contents import append_checksum, edit_database, read_database_contents
 from tasks.data.snapshots.verify.temporary_member import (
     TEMP_MEMBER_RESTORE_FLAGS,
     run_temporary_member,

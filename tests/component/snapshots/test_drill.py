@@ -14,7 +14,7 @@ from tasks.base.config.secrets import Secret
 from tasks.base.output.progress import subscribe_to_progress
 from tasks.data.snapshots import CatalogEntry, DecryptionKeys, EncryptionKeys
 from tasks.data.snapshots.stores.directory import DirectoryStore
-from tasks.data.snapshots.verify.drill_steps import Drill, DrillOutcome
+from tasks.data.snapshots.verify import Drill, DrillOutcome
 from tasks.data.snapshots.verify.integrity import record_verification
 from tasks.errors import DecryptionError, EtcdFlowsError
 from tasks.machines.etcd.client import EtcdClient

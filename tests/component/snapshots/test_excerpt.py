@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from tasks.base.local.scratch import local_scratch_directory
+from tasks.data.snapshots.database import DatabaseEdits, DatabaseReader
 from tasks.data.snapshots.database.bolt_file import BoltFile, BoltItem
-from tasks.data.snapshots.database.contents import DatabaseEdits, append_checksum, edit_database, read_database_contents
+from tasks.data.snapshots.database.contents import append_checksum, edit_database, read_database_contents
 from tasks.data.snapshots.database.excerpt import write_excerpt
-from tasks.data.snapshots.database.reader import DatabaseReader
 from tasks.data.snapshots.verify.temporary_member import (
     restore_temporary_data_dir,
     run_temporary_member,

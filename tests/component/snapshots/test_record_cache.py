@@ -12,7 +12,7 @@ import pytest
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.snapshots import RetentionSettings, SigningSettings
 from tasks.base.run import Run
-from tasks.data.copies.restore_source import SnapshotChoice
+from tasks.data.copies import SnapshotChoice
 from tasks.data.retention import review_stores
 from tasks.data.snapshots import Catalog, Manifest, Repository
 from tasks.data.snapshots.format.manifest import manifest_key

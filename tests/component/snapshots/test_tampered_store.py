@@ -17,8 +17,7 @@ from tasks.base.config.current_cluster import use_cluster
 from tasks.base.config.snapshots import RetentionSettings
 from tasks.base.local.state_dir import cluster_state_dir
 from tasks.data.cluster.authority import recover_ca
-from tasks.data.copies.fetch_source import fetch_source
-from tasks.data.copies.restore_source import SnapshotChoice
+from tasks.data.copies import SnapshotChoice, fetch_source
 from tasks.data.retention.object_removal import RemoveStoreObjects
 from tasks.data.retention.snapshot_removal import plan_prune, review_retention
 from tasks.data.snapshots import Repository, find_recovery_bundle, open_repository

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from tasks.base.local.scratch import local_scratch_directory
+from tasks.data.snapshots.database import Database
 from tasks.data.snapshots.database.bolt_file import create_empty_bolt_file
 from tasks.data.snapshots.database.contents import append_checksum
-from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.verify.temporary_member import inspect_snapshot_file
 from tasks.errors import EtcdFlowsError, InputError, SnapshotDamaged
 from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS

@@ -10,7 +10,7 @@ import pytest
 
 from tasks.base.config.snapshots import RetentionSettings
 from tasks.base.copy_id import shorten_snapshot_id
-from tasks.data.copies.latest import find_snapshot
+from tasks.data.copies import find_snapshot
 from tasks.data.retention.snapshot_removal import plan_prune, prune_store, review_retention
 from tasks.data.retention.undelete import apply_undelete_step, find_snapshots_to_undelete, plan_undelete
 from tasks.data.snapshots import Catalog

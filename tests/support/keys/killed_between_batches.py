@@ -7,7 +7,7 @@ from pathlib import Path
 
 from tasks.base.config.load import load_cluster
 from tasks.data.cluster.keyspace import open_snapshot_keyspace
-from tasks.data.copies.latest import find_snapshot
+from tasks.data.copies import find_snapshot
 from tasks.data.snapshots import open_repository
 from tasks.machines.etcd.connect import connect_to_members
 from tasks.operations.undo.apply import KeyWriteProgress, TransactionLimits, apply_key_plan

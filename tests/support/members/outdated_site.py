@@ -20,12 +20,11 @@ from tasks.base.config.setting_history import SettingHistory
 from tasks.base.config.snapshots import RetentionSettings, StoreSettings
 from tasks.data.clients.declared_users import diff_users
 from tasks.data.cluster.member_status import MemberReports
-from tasks.data.copies.loss import Loss
-from tasks.data.copies.restore_source import RestoreSource
+from tasks.data.copies import Loss, RestoreSource
 from tasks.data.snapshots import judge_cluster_file
 from tasks.data.snapshots.capture.member import manifest_members_from_config
-from tasks.data.snapshots.database import DatabaseReader, encode_auth_buckets
-from tasks.data.snapshots.database.contents import DatabaseEdits, edit_database, read_database_contents
+from tasks.data.snapshots.database import DatabaseEdits, DatabaseReader, encode_auth_buckets
+from tasks.data.snapshots.database.contents import edit_database, read_database_contents
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.etcd.users import AuthSetup
@@ -151,7 +150,7 @@ class OutdatedSite:
             "tasks.data.retention.pruning._read_host_clocks": lambda _: ParallelResults({}, {}),
             "tasks.data.retention.pruning.read_recorded_timelines": lambda *_: [],
             "flows.disaster_restore.fetch_restore_source": lambda _state, _request, scratch: self._fetch(scratch),
-            "tasks.data.copies.restore_source.RestoreSource.compute_loss": lambda *_, **__: Loss(),
+            "tasks.data.copies.RestoreSource.compute_loss": lambda *_, **__: Loss(),
         }
         for name, function in replacements.items():
             self._patch.setattr(name, function)

@@ -9,9 +9,7 @@ from tasks.base.config.cluster import Cluster, Host, RestoreHook, RestoreHooks
 from tasks.base.config.snapshots import StoreSettings
 from tasks.base.copy_id import CopyId
 from tasks.data.cluster.state import ClusterState
-from tasks.data.copies.data_copy import DataCopy
-from tasks.data.copies.loss import Loss
-from tasks.data.copies.restore_source import SnapshotChoice
+from tasks.data.copies import DataCopy, Loss, SnapshotChoice
 from tasks.machines.hosts.facts import DataDirProcess, FileFact, HostFacts
 from tasks.machines.hosts.kinds.own_setup import MANAGED_FILE_HEADER
 from tasks.machines.timelines import rules

@@ -7,11 +7,10 @@ from typing import Any
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.copy_id import CopyId
-from tasks.data.copies.fetch_source import fetch_source
-from tasks.data.copies.restore_source import RestoreSource, SnapshotChoice
+from tasks.data.copies import RestoreSource, SnapshotChoice, fetch_source
+from tasks.data.snapshots.database import Database, DatabaseContents
 from tasks.data.snapshots.database.bolt_file import BoltEditor
-from tasks.data.snapshots.database.contents import DatabaseContents, DatabaseDigest, append_checksum
-from tasks.data.snapshots.database.file import Database
+from tasks.data.snapshots.database.contents import DatabaseDigest, append_checksum
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.machines.etcd.members import HashKV
 from tasks.machines.timelines.record import TimelineSource as Origin

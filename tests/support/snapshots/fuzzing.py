@@ -20,13 +20,9 @@ from pathlib import Path
 from tasks.base.protobuf_fields import iter_protobuf_fields
 from tasks.data.copies.last_writes import LogPosition, find_obstacle, list_logged_writes
 from tasks.data.kubernetes.encryption import sample_stored_values
+from tasks.data.snapshots.database import DatabaseEdits
 from tasks.data.snapshots.database.bolt_file import BoltEditor, BoltFile, encode_meta_page
-from tasks.data.snapshots.database.contents import (
-    DatabaseEdits,
-    disable_auth_and_nospace,
-    edit_database,
-    read_database_contents,
-)
+from tasks.data.snapshots.database.contents import disable_auth_and_nospace, edit_database, read_database_contents
 from tasks.data.snapshots.replay import records
 from tasks.data.snapshots.replay.log_tail import LogTail
 from tasks.data.snapshots.replay.member_log import read_member_log

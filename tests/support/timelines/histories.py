@@ -11,15 +11,13 @@ from typing import Any, NamedTuple
 from tasks.base.config.snapshots import RetentionSettings
 from tasks.base.copy_id import CopyId
 from tasks.base.run import Run
-from tasks.data.copies.data_copy import DataCopy
+from tasks.data.copies import CopySurvey, DataCopy, MissingData, compare_serving_cluster
 from tasks.data.copies.host_copies import RunningMembers
 from tasks.data.copies.inventory import Inventory
-from tasks.data.copies.missing_data import MissingData, compare_serving_cluster
 from tasks.data.copies.new_backup import compare_backup_with_earlier_ones
 from tasks.data.copies.retention import assess_snapshots
 from tasks.data.copies.retention_rules import decide_retention
 from tasks.data.copies.stored_copies import StoredCopies, list_stored_copies
-from tasks.data.copies.survey import CopySurvey
 from tasks.data.copies.witnesses import list_witnesses
 from tasks.data.snapshots import Catalog, CatalogEntry
 from tasks.data.snapshots.catalog.status import BackupStatus

@@ -11,7 +11,7 @@ import pytest
 from tasks.data.cluster.member_ids import find_unstarted_founders
 from tasks.data.cluster.quorum import Quorum
 from tasks.data.cluster.state import ClusterState, build_cluster_state
-from tasks.data.copies.restore_source import SnapshotChoice
+from tasks.data.copies import SnapshotChoice
 from tasks.errors import InputError, StoreError
 from tasks.health.advice.diagnoses import diagnose
 from tasks.health.advice.evidence import Evidence, NewestBackup

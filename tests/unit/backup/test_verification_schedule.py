@@ -18,10 +18,9 @@ from tasks.data.snapshots import CatalogEntry, Repository
 from tasks.data.snapshots.bundle.recovery_bundle import recovery_bundle_key
 from tasks.data.snapshots.format.marks import MISSING_KEY_ID, make_verification_mark, write_mark
 from tasks.data.snapshots.stores.directory import DirectoryStore
-from tasks.data.snapshots.verify import run
+from tasks.data.snapshots.verify import list_overdue_copies, run, verify_copies
 from tasks.data.snapshots.verify.integrity import VerificationResult, verify_snapshot_copy
-from tasks.data.snapshots.verify.rotation import assign_segments, list_overdue_copies, select_due_copies
-from tasks.data.snapshots.verify.run import verify_copies
+from tasks.data.snapshots.verify.rotation import assign_segments, select_due_copies
 from tasks.data.snapshots.verify.scrub import compare_snapshot_copy, record_intact_snapshot
 from tasks.errors import StoreError, StoreUnavailable
 from tests.support.cli.outputs import invoke

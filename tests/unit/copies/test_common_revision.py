@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from tasks.base.copy_id import CopyId
+from tasks.data.copies import DataCopy
 from tasks.data.copies.common_revision import (
     CommonRevision,
     infer_common_revision,
@@ -12,7 +13,6 @@ from tasks.data.copies.common_revision import (
     search_common_revision,
 )
 from tasks.data.copies.containment import Containment
-from tasks.data.copies.data_copy import DataCopy
 from tasks.data.copies.hash_readers import HashReader
 from tasks.data.copies.inventory import build_inventory
 from tasks.data.copies.restored_data import group_by_history, has_backup_data

@@ -6,8 +6,9 @@ from typing import Any
 import pytest
 
 from tasks.base.copy_id import CopyId
+from tasks.data.copies import DataCopy
 from tasks.data.copies.containment import Containment, Purpose, compare_copies, is_enough
-from tasks.data.copies.data_copy import DataCopy, Difference
+from tasks.data.copies.data_copy import Difference
 from tasks.machines.etcd.members import HashKV
 
 HASH = HashKV(20, -1, 7)

@@ -10,7 +10,8 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from tasks.base.copy_id import CopyId
-from tasks.data.copies.data_copy import CopyKind, DataCopy, Difference
+from tasks.data.copies import DataCopy
+from tasks.data.copies.data_copy import CopyKind, Difference
 from tasks.data.copies.inventory import Decision, build_inventory, explain_candidate, list_restore_decisions
 from tasks.data.copies.stored_copies import list_stored_copies
 from tasks.data.snapshots.catalog.status import derive_status

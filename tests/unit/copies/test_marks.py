@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from tasks.data.copies import find_snapshot
 from tasks.data.copies.data_copy import Difference
 from tasks.data.copies.inventory import ClusterRevision
-from tasks.data.copies.latest import find_snapshot
 from tasks.data.copies.marks import list_missed_marks, list_revision_marks, make_difference_mark, make_equal_mark
 from tasks.data.copies.stored_copies import list_stored_copies
 from tasks.data.snapshots import Manifest

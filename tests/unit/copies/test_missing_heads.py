@@ -3,8 +3,7 @@
 import pytest
 
 from tasks.base.copy_id import CopyId
-from tasks.data.copies.data_copy import DataCopy
-from tasks.data.copies.missing_data import MissingData
+from tasks.data.copies import DataCopy, MissingData
 
 RESTORED_BY_HAND = DataCopy(CopyId("current"), "backup", "new-cluster", 1, 50, 0.0)
 OLDER = DataCopy(CopyId("older"), "backup", "old-cluster", 1, 20, 0.0)

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from tasks.base.config.snapshots import RetentionSettings
+from tasks.data.copies import find_snapshot
 from tasks.data.copies.data_copy import Difference
-from tasks.data.copies.latest import find_snapshot
 from tasks.data.copies.lost_keys import find_newly_lost_keys
 from tasks.data.copies.marks import make_difference_mark
 from tasks.data.retention.snapshot_removal import review_retention

@@ -33,7 +33,7 @@ from tasks.base.config.load import load_cluster
 from tasks.base.config.snapshots import SigningSettings
 from tasks.base.output.events import INCIDENT_KINDS, EventName
 from tasks.base.output.incidents import Notification
-from tasks.data.copies.new_backup import compare_new_backup
+from tasks.data.copies import compare_new_backup
 from tasks.data.snapshots import Repository
 from tasks.data.snapshots.format.signing import ensure_signing_key
 from tasks.data.snapshots.stores.directory import DirectoryStore

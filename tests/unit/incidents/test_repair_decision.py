@@ -10,7 +10,7 @@ import pytest
 from tasks.base.findings import Finding
 from tasks.base.messages import Command
 from tasks.base.next_steps import run_step
-from tasks.data.copies.missing_data import MissingData
+from tasks.data.copies import MissingData
 from tasks.health.advice.diagnoses import diagnose
 from tasks.health.advice.evidence import DataDifference, Evidence, Membership
 from tasks.health.repair import OBSTACLE_TEXTS, Obstacle, PastReplacement, RepairSituation, find_repair_obstacle

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tasks.data.copies.restore_source import SnapshotChoice
+from tasks.data.copies import SnapshotChoice
 from tasks.errors import InputError
 from tasks.machines.hosts.control_plane_files import ControlPlaneFiles, list_input_files
 from tasks.machines.hosts.node_files import choose_endpoint, render_manifests, render_node_files

@@ -29,7 +29,7 @@ from tasks.base.findings import Finding
 from tasks.base.messages import Command
 from tasks.base.output.progress import report_phase
 from tasks.base.output.report import Report
-from tasks.data.copies.loss import Loss
+from tasks.data.copies import Loss
 from tasks.data.snapshots import CompletedBackup, Repository
 from tasks.data.snapshots.capture.pipeline import TransferStats
 from tasks.data.snapshots.stores.directory import DirectoryStore

@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 
 from tasks.base.config.snapshots import StoreSettings
-from tasks.data.copies.loss import AuthLoss, Loss, RestoredOrigin
-from tasks.data.copies.restore_source import OtherCopies, RestoreSource
+from tasks.data.copies import AuthLoss, Loss, RestoredOrigin, RestoreSource
+from tasks.data.copies.restore_source import OtherCopies
+from tasks.data.snapshots.database import DatabaseReader
 from tasks.data.snapshots.database.bolt_file import BoltEditor, create_empty_bolt_file
 from tasks.data.snapshots.database.contents import append_checksum
-from tasks.data.snapshots.database.reader import DatabaseReader
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import Refused, SnapshotDamaged
 from tasks.machines.etcd.members import REFUSING_AUTH, UNUSED_AUTH, AuthStatus

@@ -12,10 +12,10 @@ from tasks.base.config.secrets import SecretRef
 from tasks.base.copy_id import CopyId
 from tasks.base.messages import Command
 from tasks.data.cluster.state import ClusterState, build_cluster_state
-from tasks.data.copies.missing_data import ClusterComparison
-from tasks.data.copies.restore_source import OtherCopies, RestoreSource, SnapshotChoice
+from tasks.data.copies import ClusterComparison, RestoreSource, SnapshotChoice
+from tasks.data.copies.restore_source import OtherCopies
 from tasks.data.snapshots import ManifestMember
-from tasks.data.snapshots.database.contents import DatabaseContents, DatabaseLease
+from tasks.data.snapshots.database import DatabaseContents, DatabaseLease
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.machines.hosts.facts import FileFact, HostFacts
 from tasks.machines.install.host_steps import pending_hooks_path, unstored_data_path

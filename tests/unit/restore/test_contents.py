@@ -12,17 +12,11 @@ from tasks.base.config.hosts import ClientLogin
 from tasks.base.config.recovery_target import FALLBACK_LEASE_TTL_SECONDS
 from tasks.base.config.secrets import SecretRef
 from tasks.base.overrides import Override
-from tasks.data.copies.restore_source import RestoreSource
+from tasks.data.copies import RestoreSource
+from tasks.data.snapshots.database import Database, DatabaseContents, DatabaseLease, PasswordUser
 from tasks.data.snapshots.database.bolt_file import BoltEditor, BoltFile
-from tasks.data.snapshots.database.contents import (
-    DatabaseContents,
-    DatabaseLease,
-    PasswordUser,
-    edit_database,
-    read_database_contents,
-)
+from tasks.data.snapshots.database.contents import edit_database, read_database_contents
 from tasks.data.snapshots.database.excerpt import compute_patch
-from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.segments.rebuild import write_compacted_copy
 from tasks.errors import Refused
 from tasks.machines.etcd.members import WITNESS_TTL_SECONDS, AuthStatus

@@ -9,7 +9,8 @@ from hypothesis import strategies as st
 
 from tasks.base.overrides import Override
 from tasks.data.cluster.hashes import HashesByMember
-from tasks.data.snapshots.database.contents import DatabaseContents, DatabaseDigest
+from tasks.data.snapshots.database import DatabaseContents
+from tasks.data.snapshots.database.contents import DatabaseDigest
 from tasks.errors import HealthCheckFailed, Refused
 from tasks.machines.etcd.members import HashKV, MemberStatus
 from tasks.machines.timelines.record import MIN_REVISION_BUMP

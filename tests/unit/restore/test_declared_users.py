@@ -11,11 +11,11 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.config.setting_history import SettingHistory
 from tasks.data.clients.declared_users import diff_users, list_stored_clients
 from tasks.data.cluster.state import build_cluster_state
-from tasks.data.copies.restore_source import SnapshotChoice
+from tasks.data.copies import SnapshotChoice
 from tasks.data.snapshots import judge_cluster_file
+from tasks.data.snapshots.database import DatabaseEdits, DatabaseReader, StoredUsers, encode_auth_buckets
 from tasks.data.snapshots.database.bolt_file import create_empty_bolt_file
-from tasks.data.snapshots.database.contents import DatabaseEdits, edit_database, read_database_contents
-from tasks.data.snapshots.database.reader import DatabaseReader, StoredUsers, encode_auth_buckets
+from tasks.data.snapshots.database.contents import edit_database, read_database_contents
 from tasks.machines.etcd.members import UNUSED_AUTH, AuthStatus
 from tasks.machines.etcd.users import AuthSetup
 from tasks.machines.hosts.facts import FileFact

@@ -16,9 +16,7 @@ from tasks.base.config.secrets import SecretRef
 from tasks.base.config.snapshots import S3Settings, SigningSettings, StoreSettings
 from tasks.base.copy_id import new_snapshot_id
 from tasks.base.local.state_dir import cluster_state_dir, hold_local_command_lock
-from tasks.data.copies.fetch_source import fetch_source
-from tasks.data.copies.latest import find_snapshot
-from tasks.data.copies.restore_source import SnapshotChoice
+from tasks.data.copies import SnapshotChoice, fetch_source, find_snapshot
 from tasks.data.snapshots import BackupRequest, Repository, open_repository
 from tasks.data.snapshots.capture.member import SnapshotCapture
 from tasks.data.snapshots.capture.upload import UploadTarget, describe_emptied_store, store_snapshot

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from tasks.data.copies.restore_source import RestoreSource
+from tasks.data.copies import RestoreSource
 from tasks.machines.hosts.facts import DataDir, HostFacts
 from tasks.machines.timelines.record import Timeline, TimelineSource, new_timeline
 from tasks.operations.restore.contents import MAX_LEASE_TTL_SECONDS

@@ -8,9 +8,9 @@ import pytest
 from flows.reports.loss import LossModel
 from tasks.base.output.blocks import LabelledLines
 from tasks.base.output.plain import format_plain
-from tasks.data.copies.data_copy import DataCopy
-from tasks.data.copies.loss import LoggedWrites, Loss, RestoredOrigin, ServedBackup, UnreadCopy
-from tasks.data.snapshots.database.contents import DatabaseLease
+from tasks.data.copies import DataCopy, LoggedWrites, Loss, RestoredOrigin, UnreadCopy
+from tasks.data.copies.loss import ServedBackup
+from tasks.data.snapshots.database import DatabaseLease
 from tasks.data.snapshots.replay.log_tail import LoggedChange
 from tasks.operations.restore.loss_text import describe_loss, list_loss_statements
 from tests.support.restore.restores import make_compared_copy

@@ -10,7 +10,7 @@ from flows.reports.restore import RestoredTimeline, RestoreReport
 from tasks.base.output.markdown import format_markdown
 from tasks.base.output.plain import format_plain, format_state_message
 from tasks.base.run import Run
-from tasks.data.copies.loss import Loss
+from tasks.data.copies import Loss
 from tasks.machines.plans.model import Outcome, PhaseRecord
 from tasks.operations.restore.model import Milestone
 from tests.support.members.member_facts import Condition

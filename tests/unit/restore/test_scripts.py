@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from tasks.base.config.cluster import Host
-from tasks.data.snapshots.database.member_files import PaddedFile
+from tasks.data.snapshots.database import PaddedFile
 from tasks.machines.hosts.kinds.kill_timer import SAFE_TO_KILL_SCRIPT
 from tasks.machines.install.actions import member_wait_script, run_member_wait_script
 from tasks.machines.install.data_dirs import base_data_dir_script

@@ -14,7 +14,7 @@ import pytest
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.copy_id import new_snapshot_id
-from tasks.data.copies.restore_source import SnapshotChoice
+from tasks.data.copies import SnapshotChoice
 from tasks.data.snapshots import EncryptionKeys, Repository
 from tasks.data.snapshots.capture.segment_backlog import prepare_segment_backlog_dir
 from tasks.data.snapshots.download.fetch import prefetch_segments

@@ -10,11 +10,11 @@ import pytest
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
-from tasks.data.copies.restore_source import SnapshotChoice
+from tasks.data.copies import SnapshotChoice
+from tasks.data.snapshots.database import MemberFiles
 from tasks.data.snapshots.database.bolt_file import BoltEditor
 from tasks.data.snapshots.database.contents import append_checksum
 from tasks.data.snapshots.database.excerpt import DatabasePatch, write_excerpt
-from tasks.data.snapshots.database.member_files import MemberFiles
 from tasks.errors import CommandFailed, EtcdFlowsError, Refused, SnapshotDamaged
 from tasks.machines.etcd.startup import TemporaryMemberFailed
 from tasks.machines.plans.executor import run_phase

@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from tasks.base.copy_id import new_snapshot_id
-from tasks.data.copies.latest import find_skipped_newer_snapshots, find_snapshot
+from tasks.data.copies import find_snapshot
+from tasks.data.copies.latest import find_skipped_newer_snapshots
 from tasks.data.retention.snapshot_removal import resolve_snapshot_names
 from tasks.data.snapshots import BackupRequest, VerifiedContents
 from tasks.data.snapshots.capture.member import SnapshotCapture, build_source_facts

@@ -7,7 +7,8 @@ from unittest.mock import Mock
 import pytest
 
 from tasks.base.config.snapshots import RetentionSettings
-from tasks.data.copies.latest import find_skipped_newer_snapshots, find_snapshot
+from tasks.data.copies import find_snapshot
+from tasks.data.copies.latest import find_skipped_newer_snapshots
 from tasks.data.retention import pruning
 from tasks.data.retention.pruning import choose_retention_time
 from tasks.data.retention.snapshot_removal import review_retention

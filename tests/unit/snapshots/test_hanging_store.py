@@ -13,7 +13,7 @@ from unittest.mock import Mock
 import pytest
 
 from tasks.base.copy_id import new_snapshot_id
-from tasks.data.copies.latest import find_snapshot
+from tasks.data.copies import find_snapshot
 from tasks.data.snapshots import BackupRequest, Repository
 from tasks.data.snapshots.capture import fanout, pipeline
 from tasks.data.snapshots.capture.member import SnapshotCapture

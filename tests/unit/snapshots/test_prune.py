@@ -10,7 +10,7 @@ import pytest
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.snapshots import ContinuousBackupSettings, RetentionSettings, SigningSettings
-from tasks.data.copies.latest import find_snapshot
+from tasks.data.copies import find_snapshot
 from tasks.data.retention import RetentionReview, review_stores
 from tasks.data.retention.object_removal import RemoveStoreObjects, remove_objects
 from tasks.data.retention.snapshot_removal import (
@@ -24,7 +24,7 @@ from tasks.data.snapshots.format.manifest import manifest_key
 from tasks.data.snapshots.format.marks import Pin, Unpin, write_mark
 from tasks.data.snapshots.stores.base import ObjectInfo
 from tasks.data.snapshots.stores.directory import DirectoryStore
-from tasks.data.snapshots.verify.unverified_marks import list_unverified_marks
+from tasks.data.snapshots.verify import list_unverified_marks
 from tasks.errors import InputError, Refused, StoreMissing, StoreUnavailable
 from tasks.machines.plans.model import Plan
 from tasks.operations.backup.snapshot_tables import summarize_catalog

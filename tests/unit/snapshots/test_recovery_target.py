@@ -10,7 +10,7 @@ import pytest
 
 from tasks.base.config.recovery_target import RecoveryTarget, parse_recovery_target
 from tasks.base.config.snapshots import RetentionSettings
-from tasks.data.copies.latest import find_snapshot
+from tasks.data.copies import find_snapshot
 from tasks.data.retention.snapshot_removal import review_retention
 from tasks.data.snapshots import CatalogEntry, SegmentWriter
 from tasks.data.snapshots.database.bolt_file import BoltEditor, BoltFile

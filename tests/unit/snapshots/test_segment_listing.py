@@ -8,8 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tasks.data.copies import find_snapshot
 from tasks.data.copies.change_retention import find_possible_base_snapshot_ids
-from tasks.data.copies.latest import find_snapshot, list_unusable_newer_data
+from tasks.data.copies.latest import list_unusable_newer_data
 from tasks.data.snapshots import SegmentContents
 from tasks.data.snapshots.format.signing import format_public_key
 from tasks.data.snapshots.segments.files import encode_segment

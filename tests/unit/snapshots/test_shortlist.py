@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tasks.base.copy_id import CopyId
-from tasks.data.copies.data_copy import DataCopy
+from tasks.data.copies import DataCopy
 from tasks.data.copies.latest import find_latest_stored_state, list_unusable_newer_data
 from tasks.data.copies.marks import make_continuation_mark
 from tasks.data.copies.stored_copies import list_stored_copies

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tasks.data.copies.latest import find_snapshot, list_unusable_newer_data
+from tasks.data.copies import find_snapshot
+from tasks.data.copies.latest import list_unusable_newer_data
 from tasks.data.snapshots.download.store_copy import copy_signed_objects, copy_snapshot
 from tasks.data.snapshots.format.codec import SnapshotCodec, compress_and_encrypt
 from tasks.data.snapshots.format.manifest import manifest_key
@@ -18,7 +19,7 @@ from tasks.data.snapshots.format.marks import FailedDrill, make_verification_mar
 from tasks.data.snapshots.segments.files import encode_segment, parse_segment_listing, read_segment
 from tasks.data.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES
 from tasks.data.snapshots.stores.directory import DirectoryStore
-from tasks.data.snapshots.verify.unverified_marks import list_unverified_marks
+from tasks.data.snapshots.verify import list_unverified_marks
 from tasks.errors import ManifestError, Refused, StoreError, StoreMissing
 from tests.support.skips import NOT_RUN
 from tests.support.snapshots.segments import LINEAGE, add_base_snapshot, add_segments, make_changes

@@ -19,7 +19,7 @@ from tasks.data.snapshots.download.store_copy import copy_snapshot, find_snapsho
 from tasks.data.snapshots.format.manifest import manifest_key
 from tasks.data.snapshots.format.signing import SIGNING_KEY_FILE
 from tasks.data.snapshots.stores.directory import DirectoryStore
-from tasks.data.snapshots.verify.drill_steps import Drill, record_drill
+from tasks.data.snapshots.verify import Drill, record_drill
 from tasks.data.snapshots.verify.integrity import VerificationResult, record_verification, verify_snapshot_copy
 from tasks.data.snapshots.verify.temporary_member import SnapshotInspection
 from tasks.errors import (
