@@ -11,7 +11,7 @@ from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.blocks import Block, Headline, Notes, Table, Text, Tone
 from tasks.base.output.report import RenderOnly, Report, ReportPart, Seconds
 from tasks.base.output.units import format_duration, format_size
-from tasks.data.copies.retention_rules import KEPT_FOR_ITS_REASON
+from tasks.data.copies import KEPT_FOR_ITS_REASON
 from tasks.data.retention import describe_removed
 from tasks.data.snapshots import CompletedBackup, Manifest, VerificationLevel
 from tasks.health.checks.keys import decryption_findings

@@ -1,7 +1,11 @@
 """The copies of a cluster's data, and everything that is decided by comparing them.
 
 The data exists many times: on members, in directories, in snapshots. After a reset to images, a restore by hand or a
-damaged disk, the copy with the highest revision need not contain the others. Read the modules in this order:
+damaged disk, the copy with the highest revision need not contain the others.
+
+Code outside the engine imports only the names below; ``make lint`` checks that. A :class:`CopySurvey` answers what the
+cluster has and lacks. :func:`select_restore_source` gives a restore its :class:`RestoreSource`, which knows its
+:class:`Loss`; a :class:`Replacement` then preserves the previous data. Inside, read the modules in this order:
 
 What is there
     * :mod:`.data_copy`: one copy, and what is known about it.
@@ -18,10 +22,11 @@ What contains what
 The decisions
     * :mod:`.retention`, :mod:`.retention_rules`, :mod:`.restore_sources`: **whether a snapshot may be deleted.**
     * :mod:`.restore_choice`, :mod:`.latest`: **which copy a restore takes**, without a source and for ``latest``.
+    * :mod:`.select_source`, :mod:`.fetch_source`: **how it gets that copy, and what happens if it is damaged.**
     * :mod:`.last_writes`: whether the end of a member's log is restored, too.
     * :mod:`.restored_data`, :mod:`.common_revision`, :mod:`.loss`: **which writes a restore loses.**
     * :mod:`.previous_dirs`: which of the directories that a restore has replaced are stored.
-    * :mod:`.missing_data`: whether the serving cluster has all data that counts.
+    * :mod:`.missing_data`, :mod:`.new_backup`: whether the cluster, or a new backup, has all data that counts.
     * :mod:`.old_directories`: what happens to the data of a member that is rebuilt, and to a directory that is deleted.
 
 The evidence for these rules is in design.md#inventory, #hashes.
@@ -56,11 +61,17 @@ lazy from tasks.data.copies.old_directories import (
 )
 lazy from tasks.data.copies.previous_dirs import Replacement
 lazy from tasks.data.copies.restore_source import RestoreSource, SnapshotChoice
-lazy from tasks.data.copies.retention_rules import SAFETY_SNAPSHOT_KEEP_DAYS, RetentionDecision, RetentionDecisions
+lazy from tasks.data.copies.retention_rules import (
+    KEPT_FOR_ITS_REASON,
+    SAFETY_SNAPSHOT_KEEP_DAYS,
+    RetentionDecision,
+    RetentionDecisions,
+)
 lazy from tasks.data.copies.select_source import select_restore_source
 lazy from tasks.data.copies.survey import CopySurvey
 
 __all__ = [
+    "KEPT_FOR_ITS_REASON",
     "SAFETY_SNAPSHOT_KEEP_DAYS",
     "AuthLoss",
     "BackupComparison",

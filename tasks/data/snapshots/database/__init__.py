@@ -1,4 +1,8 @@
-"""A database file on this machine, wherever it is from. Code outside the engine imports only the names below."""
+"""A database file on this machine, wherever it is from. Code outside the engine imports only the names below.
+
+A :class:`Database` is verified, served, edited and prepared for a restore. A :class:`DatabaseReader` reads parts of one
+without etcd, also on a host. :func:`salvage_database` writes a new one from a damaged one.
+"""
 
 lazy from tasks.data.snapshots.database.bolt_file import describe_header_damage
 lazy from tasks.data.snapshots.database.contents import (
