@@ -4,10 +4,12 @@ from dataclasses import dataclass, replace
 from urllib.parse import urlsplit
 
 from tasks.base.config.cluster import Host, bracket_ipv6
-from tasks.base.untrusted_input import build_validated, translate_parse_errors
+from tasks.base.untrusted_input import build_validated, defuse_foreign_text, translate_parse_errors
 from tasks.errors import InputError
+from tasks.machines.hosts.fact_lines import FactLines
 from tasks.machines.hosts.facts import EtcdEnvironment
 from tasks.machines.hosts.gather import read_static_pods
+from tasks.machines.hosts.settings.sources import parse_member_settings
 from tasks.machines.hosts.static_pods import KUBEADM_MANIFEST_PATH, find_pod_by_manifest
 from tasks.machines.hosts.systemd_units import is_service_name
 from tasks.machines.ssh.scripts import load_script
@@ -15,12 +17,12 @@ from tasks.machines.ssh.shell import open_shell
 
 _FIND_ETCD_SCRIPT = load_script(__file__, "discover.sh")
 
-# Prints the control group, kubeadm's manifest if there is one, and the settings.
+# Prints the control group, kubeadm's manifest if there is one, and the sources of the settings.
 _DISCOVER_SCRIPT = """
 if [ "$etcd_pid" != 0 ] && ! grep -qs 'Written by etcd-flows' /etc/systemd/system/etcd.service; then
   tail -n 1 "/proc/$etcd_pid/cgroup"
   ls -- "$etcd_runs" 2>/dev/null || echo
-  printf '%s\\n' "$etcd_used"
+  printf %s "$etcd_sources"
 fi
 """
 
@@ -118,9 +120,17 @@ def parse_discovered_etcd(output: str) -> DiscoveredEtcd | None:
     """Parse the output of the script; None if there is no etcd."""
     if not output.strip():
         return None
-    group, manifest, *settings = output.splitlines()
-    values = {name: value for name, _, value in (setting.partition("=") for setting in settings) if name}
-    return build_validated(DiscoveredEtcd, control_group=group, manifest=manifest, settings=values)
+    group, manifest, *sources = output.splitlines()
+    settings = parse_member_settings(FactLines("\n".join(sources).encode())).running
+    arguments = settings.invocation.arguments if settings else ()
+    if settings is None or (arguments and arguments[0].text in ("gateway", "grpc-proxy")):
+        return None
+    if settings.problem:
+        raise InputError(
+            f"the settings of the running etcd can't be read: {defuse_foreign_text(settings.problem)}",
+            remedy="correct that on its host, since etcd would not start again; then run this again",
+        )
+    return build_validated(DiscoveredEtcd, control_group=group, manifest=manifest, settings=settings.values)
 
 
 def _assume_static_pod(host: Host) -> Host:

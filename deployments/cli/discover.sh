@@ -3,6 +3,8 @@
 # other_setup.sh: one that root has started, in a static pod, as a service of the system, in a container of Docker or
 # Podman, or by hand.
 : "${etcd_pid=0}"
+# shellcheck disable=SC2034,SC2154 # see other_setup.sh
+etcd_peer_port=$etcd_port # only that one is known
 
 # Whether root has defined a service to run etcd. Any other service may start a program with that name, too.
 is_etcd_unit() {
@@ -32,4 +34,4 @@ etcd_is_member() {
     [ "/proc/$1/ns/pid" -ef /proc/self/ns/pid ] && readlink "/proc/$1/exe" | grep -qE '/etcd( \(deleted\))?$'
 }
 
-etcd_find
+require_settings running

@@ -5,12 +5,13 @@ from contextlib import suppress
 import pytest
 
 from deployments.cli.cluster_file_text import render_cluster_file
-from deployments.cli.discover import parse_discovered_etcd
+from deployments.cli.discover import DiscoveredEtcd, parse_discovered_etcd
 from deployments.cli.etcdctl_variables import read_endpoint_urls, render_certificate_section, render_login_section
 from deployments.cli.ssh_config import SshConfigEntry, split_destination
 from tasks.errors import InputError
 from tests.support.cli.outputs import invoke
 from tests.support.config.cluster_files import parse_cluster_text
+from tests.support.hosts.setting_sources import format_process_sources
 
 KUBEADM = """ETCD_ADVERTISE_CLIENT_URLS=https://10.0.0.21:2379
 ETCD_DATA_DIR=/var/lib/etcd
@@ -32,6 +33,12 @@ ETCD_DATA_DIR=/srv/etcd
 ETCD_ADVERTISE_CLIENT_URLS=https://etcd.example.com:2379
 ETCD_INITIAL_ADVERTISE_PEER_URLS=https://etcd.example.com:4002
 """
+
+
+def describe_etcd(text: str) -> DiscoveredEtcd | None:
+    """The lines are a control group, a manifest, and the variables of the process."""
+    group, manifest, *variables = text.splitlines()
+    return parse_discovered_etcd("\n".join([group, manifest, *format_process_sources(variables)]))
 
 
 @pytest.mark.parametrize(
@@ -67,7 +74,7 @@ ETCD_INITIAL_ADVERTISE_PEER_URLS=https://etcd.example.com:4002
     ids=["kubeadm", "cgroupsPerQOS: false", "kubespray", "by hand", "without TLS", "rke2", "Docker"],
 )
 def test_the_generated_cluster_file_describes_the_running_etcd(discovery_output: str, expected: list[str]) -> None:
-    discovered = parse_discovered_etcd(discovery_output)
+    discovered = describe_etcd(discovery_output)
     assert discovered
     text = render_cluster_file(
         "prod-a", {"cp-1": SshConfigEntry("10.0.0.21", "root")}, "/srv/backups", {"cp-1": discovered}, certificate=True
@@ -99,7 +106,7 @@ def test_a_destination_is_split_as_ssh_does(destination: str, parts: tuple[str, 
 
 
 def test_an_etcd_on_localhost_is_described_only_on_its_own_machine() -> None:
-    discovered = parse_discovered_etcd("0::/system.slice/etcd.service\n\nETCD_NAME=db")
+    discovered = describe_etcd("0::/system.slice/etcd.service\n\nETCD_NAME=db")
     assert discovered
     existing = {"db": discovered}
     assert "address: localhost" in render_cluster_file("a", {"db": SshConfigEntry("localhost", "root")}, "/b", existing)
@@ -124,7 +131,7 @@ def test_without_an_etcd_there_is_nothing_to_describe() -> None:
 )
 def test_a_host_gets_nothing_of_our_environment_into_the_cluster_file(discovery_output: str) -> None:
     with suppress(ValueError, InputError):  # to refuse it is fine
-        discovered = parse_discovered_etcd(discovery_output)
+        discovered = describe_etcd(discovery_output)
         assert discovered
         logins = {"cp-1": SshConfigEntry("10.0.0.21", "root")}
         text = render_cluster_file("prod-a", logins, "/srv/backups", {"cp-1": discovered}, certificate=True)

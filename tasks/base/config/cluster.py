@@ -123,6 +123,7 @@ class Host:
     # It is ``etcd.existing``, or, until an adoption has switched the member, the unit that was found on the host.
     existing: str = ""
     login: ClientLogin | None = None  # for etcdctl on the host; None if its certificate is enough
+    client_certificate: ClientCertificate | None = None  # for etcdctl on the host of another tool's member
     metrics_address: str | None = None  # IP on which metrics are served in addition to loopback; None for loopback only
     metrics_scheme: UrlScheme = "http"  # scheme of that listener; https requires a client certificate
     # Only an etcd that another tool has set up can lack TLS, or a port for metrics; its client port then serves them.

@@ -19,8 +19,9 @@ from tasks.health.observe import Observation, everything, healthy_state
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.hosts.kinds import get_host_kind
 from tasks.machines.hosts.next_start import NeededFile, NextStart, read_next_start
+from tasks.machines.hosts.settings.client_choice import read_configured_certificate
 from tasks.machines.parallel import run_on_hosts
-from tasks.machines.pki.certificates import is_issued_by, parse_pem_certificates
+from tasks.machines.pki.certificates import is_chain_trusted
 
 #: Starts of the names of settings that count only without data, or for one start.
 _UNUSED_SETTINGS = (
@@ -55,7 +56,7 @@ def foreign_setup_errors(state: ClusterState) -> list[Refused]:
     return [
         Refused(f"etcd would not start again: {problem}", host=name, remedy="put that right on the host first")
         for name, next_start in next_starts.items()
-        for problem in (_list_setup_problems(next_start) if next_start else ())
+        for problem in (_list_setup_problems(state.cluster.host(name), next_start) if next_start else ())
     ]
 
 
@@ -69,7 +70,7 @@ def compare_with_next_start(host: Host, facts: HostFacts, next_start: NextStart 
     if facts.runs_on_deleted_data:
         problems.append("its database or its log was deleted or replaced, and is only in the running process")
     if next_start:
-        problems += _list_setup_problems(next_start)
+        problems += _list_setup_problems(host, next_start)
         problems += [f"the kubelet is {problem}" for problem in next_start.kubelet_problems]
         problems += [_describe_file(file) for file in next_start.files if file.problem and file.kind == "data"][:1]
         if (data_dir := next_start.settings.get("ETCD_DATA_DIR")) != next_start.used_settings.get("ETCD_DATA_DIR"):
@@ -100,33 +101,30 @@ def _describe_file(file: NeededFile) -> str:
     return f"{file.path} {_PROBLEM_TEXTS[file.problem or '']}"
 
 
-def _list_setup_problems(next_start: NextStart) -> list[str]:
-    problems = [f"{path} is missing" for path in next_start.missing_unit_files]
+def _list_setup_problems(host: Host, next_start: NextStart) -> list[str]:
+    problems = [next_start.problem] if next_start.problem else []
+    problems += [f"{path} is missing" for path in next_start.missing_unit_files]
     problems += [f"{path} is no longer the directory that its pod has mounted" for path in next_start.replaced_volumes]
     if next_start.missing_user:
         problems.append(f"the user {next_start.missing_user} does not exist")
     problems += [_describe_file(file) for file in next_start.files if file.problem and file.kind != "data"]
-    return [*problems, *_list_wrong_authorities(next_start)]
+    return [*problems, *_list_wrong_authorities(host, next_start)]
 
 
-def _list_wrong_authorities(next_start: NextStart) -> Iterator[str]:
-    """The other members show their certificates to this one, which reads its CAs only when it starts."""
+def _list_wrong_authorities(host: Host, next_start: NextStart) -> Iterator[str]:
+    """The other members show their certificates to this one, which reads its CAs only when it starts.
+
+    The clients may have a CA of their own.
+    """
     settings = next_start.settings
     contents = {file.path: file.certificates for file in next_start.files if not file.problem}
-    for prefix in ("ETCD_PEER", "ETCD"):
+    for prefix, client in (("ETCD_PEER", b""), ("ETCD", read_configured_certificate(host))):
         ca_path = settings.get(f"{prefix}_TRUSTED_CA_FILE", "")
         cert_path = settings.get(f"{prefix}_CLIENT_CERT_FILE") or settings.get(f"{prefix}_CERT_FILE", "")
-        if ca_path in contents and cert_path in contents and not _has_issued(contents[ca_path], contents[cert_path]):
+        if ca_path not in contents or cert_path not in contents:
+            continue
+        if not any(is_chain_trusted(chain, contents[ca_path]) for chain in (contents[cert_path], client)):
             yield f"{ca_path} is not the CA of {cert_path}"
-
-
-def _has_issued(ca_pem: bytes, chain_pem: bytes) -> bool:
-    """Whether a CA has issued the certificate or one of the intermediate CAs after it, or is that certificate."""
-    try:
-        authorities, chain = parse_pem_certificates(ca_pem), parse_pem_certificates(chain_pem)
-    except ValueError:
-        return False
-    return any(certificate in authorities or is_issued_by(certificate, authorities) for certificate in chain)
 
 
 def _list_doubts(facts: HostFacts, next_start: NextStart | None) -> Iterator[str]:

@@ -16,7 +16,7 @@ from pydantic_core import from_json
 from tasks.base.config.cluster import Host
 from tasks.base.messages import Command, Message
 from tasks.base.output.units import format_size
-from tasks.base.untrusted_input import build_validated, translate_parse_errors
+from tasks.base.untrusted_input import build_validated, defuse_foreign_text, translate_parse_errors
 from tasks.errors import AccessDenied, CommandFailed, EtcdFlowsError, HostError, Refused, SnapshotError
 from tasks.machines.etcd.connection import (
     COUNT_TIMEOUT_SECONDS,
@@ -45,6 +45,7 @@ from tasks.machines.hosts.gather import FactQuery, read_host_facts
 from tasks.machines.hosts.json_records import parse_json_object
 from tasks.machines.hosts.kinds import describe_log_location, get_host_kind
 from tasks.machines.hosts.kinds.own_setup import ETCDCTL_CERT_NAME
+from tasks.machines.hosts.settings.client_choice import CLIENT_CERTIFICATE_REMEDY
 from tasks.machines.ssh.pool import PooledConnection
 from tasks.machines.ssh.scripts import load_script, shell_assignments, shell_function
 from tasks.machines.ssh.shell import ScriptOutput, Shell
@@ -57,6 +58,11 @@ CAPTURE_DISK_RESERVE_BYTES = 512 << 20  # bytes that must stay free: etcd itself
 _DISK_FULL_EXIT_CODE = 73
 #: Exit codes of a shell, and of ``run_trusted`` and ``member_etcdctl``, for a program that was not run.
 _REFUSED_EXIT_CODE, _NOT_FOUND_EXIT_CODE = 126, 127
+#: What ``member_etcdctl`` prints if it has expected a refusal; and the alerts of a member that refuses (crypto/tls).
+_EXPECTED_REFUSAL = re.compile(r"^==refused== (.*)", re.MULTILINE)
+_REFUSAL_ALERT = re.compile(
+    r"remote error: (tls: (bad certificate|certificate required|unknown certificate authority))"
+)
 _MEMBER_LIST_REQUEST = "member list (needs a quorum)"
 _ETCDCTL_LOGIN_SCRIPT = load_script(__file__, "etcdctl_login.sh")
 _PRINT_SNAPSHOT_SCRIPT = load_script(__file__, "print_snapshot.sh")
@@ -229,6 +235,9 @@ class EtcdctlConnection(MemberConnection):
 
     def _request_error(self, what: str, output: ScriptOutput) -> HostError:
         host, response = self._host, output.stderr or output.text
+        if refusal := _find_certificate_refusal(host, response):
+            message = f"etcd-flows can't log in at {host.client_url}: {refusal}"
+            return EtcdctlUnusable(message, host=host.name, remedy=CLIENT_CERTIFICATE_REMEDY)
         # In its own setup, bootstrap-cluster installs a missing program.
         stays_missing = output.code == _NOT_FOUND_EXIT_CODE and not get_host_kind(host).permits_setup_changes
         if output.code == _REFUSED_EXIT_CODE or stays_missing:
@@ -245,6 +254,17 @@ class EtcdctlConnection(MemberConnection):
         with translate_parse_errors(self._host.name, "the member's response"):
             (value,) = re.findall(rf'^"{name}" : (\d+)$', text, re.MULTILINE)
             return int(value)
+
+
+def _find_certificate_refusal(host: Host, response: str) -> str:
+    """Why another tool's member has refused our certificate; empty if it has not. That says nothing about its health.
+
+    If the certificate has expired, it is the member's own, which does say something.
+    """
+    if expected := _EXPECTED_REFUSAL.search(response):
+        return defuse_foreign_text(expected[1])
+    alert = None if get_host_kind(host).permits_setup_changes else _REFUSAL_ALERT.search(response)
+    return f"the member refuses the certificate ({alert[1]})" if alert else ""
 
 
 def shell_for_running_member(shell: Shell) -> Shell:
@@ -282,17 +302,19 @@ def etcdctl_command_line(host: Host, *, timeout: float = 5.0) -> str:
 def etcdctl_function(host: Host, *, timeout: float = 5.0) -> str:
     """Define the shell function ``run_etcdctl``, which calls etcdctl for this member's own endpoint, logged in.
 
-    The text may contain the password. So it is only for :meth:`~tasks.machines.ssh.shell.Shell.run`, which sends
-    scripts through standard input, and never for a command line or :meth:`~tasks.machines.ssh.shell.Shell.as_owner_of`.
+    The text may contain the password, or a key. So it is only for :meth:`~tasks.machines.ssh.shell.Shell.run`, which
+    sends scripts through standard input, and never for a command line or
+    :meth:`~tasks.machines.ssh.shell.Shell.as_owner_of`. The commands before it may be run again.
 
     Raises:
         InputError: The password can't be read.
     """
     command = f'run_trusted {etcdctl_command_line(host, timeout=timeout)} "$@"'  # see privileges.sh
+    preparation = get_host_kind(host).prepare_etcdctl_script()
     if host.login is None:
-        return shell_function("run_etcdctl", command)
+        return preparation + shell_function("run_etcdctl", command)
     login = shell_assignments(etcd_login_user=host.login.user, etcd_login_password=host.login.read_password().reveal())
-    return login + shell_function("call_etcdctl", command) + _ETCDCTL_LOGIN_SCRIPT
+    return preparation + login + shell_function("call_etcdctl", command) + _ETCDCTL_LOGIN_SCRIPT
 
 
 def print_snapshot_script(host: Host) -> str:

@@ -63,6 +63,19 @@ class FileFact:
 
 
 @dataclass(frozen=True)
+class PlannedSettings:
+    """The settings of a member's next start, by the names of their variables, and without secrets."""
+
+    values: dict[ForeignText, ForeignText]
+    used_values: dict[ForeignText, ForeignText]  # those of its process, in the same form; empty if there is none
+    is_exact: bool = True  # false if a shell or a script starts etcd, which may add settings
+    is_hidden: bool = False  # whether only a script has them, so that they are known only while etcd runs
+    problem: ForeignText = ""  # why etcd would refuse them; empty if nothing shows that
+    settings_files: tuple[ForeignText, ...] = ()  # the unit's files with variables
+    config_file: ForeignText = ""
+
+
+@dataclass(frozen=True)
 class ServiceFact:
     """A unit of the service manager."""
 
@@ -74,7 +87,8 @@ class ServiceFact:
     main_pid: UInt64 = 0  # 0 if it is not running
     stale: bool = False  # the unit file changed since the manager read it (systemd's NeedDaemonReload)
     # The ETCD_* variables and GOMAXPROCS that the running process was started with (/proc/PID/environ): the settings in
-    # effect, even if the file has changed. None if nothing runs or they can't be read.
+    # effect, even if the file has changed. For another tool's member, also its flags, or its configuration file, by the
+    # names of the variables. None if nothing runs or they can't be read.
     environ: EtcdEnvironment | None = None
     # Names of the ETCD_* variables that the unit itself sets, also in drop-ins; the env file overrides them.
     unit_settings: tuple[str, ...] = ()
@@ -92,8 +106,11 @@ class ServiceFact:
     # Whether etcd has said that it ends because of its data, see
     # :func:`tasks.machines.hosts.service_logs.has_rejected_data`.
     rejects_data: bool = False
-    # Files with --force-new-cluster, or the same as a variable, that its next start reads.
-    force_new_cluster_in: tuple[ForeignText, ...] = ()
+    # The file that gives force-new-cluster to its next start, in whichever form; never our own env file.
+    force_new_cluster_in: ForeignText = ""
+    planned: PlannedSettings | None = None  # None if there is no unit or manifest that says how etcd is started
+    # Why another tool's member would accept no certificate that we have, after its next start; empty if it would.
+    login_doubt: ForeignText = ""
     # What the process has open, although it was deleted or replaced.
     deleted_files: tuple[Literal["database", "log"], ...] = ()
     # The data directory that another tool's unit would give to its next start; empty if that is unknown.

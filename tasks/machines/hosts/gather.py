@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from tasks.base.config.cluster import Host
 from tasks.base.config.release import RELEASE_ARCH_BY_MACHINE
 from tasks.base.untrusted_input import build_validated, translate_parse_errors
-from tasks.errors import AccessDenied, CommandFailed, EtcdFlowsError
+from tasks.errors import AccessDenied, CommandFailed, EtcdFlowsError, replace_control_chars
 from tasks.machines.hosts.fact_lines import FactLines
 from tasks.machines.hosts.facts import (
     DataDir,
@@ -21,6 +21,7 @@ from tasks.machines.hosts.facts import (
     DataDirProcess,
     FileFact,
     HostFacts,
+    PlannedSettings,
     ServiceFact,
     record_copy_name,
 )
@@ -28,11 +29,13 @@ from tasks.machines.hosts.kinds import get_host_kind
 from tasks.machines.hosts.kinds.base import HostKind
 from tasks.machines.hosts.log_header import parse_log_header
 from tasks.machines.hosts.programs import REQUIRED_PROGRAMS, describe_missing_programs, format_install_remedy
+from tasks.machines.hosts.settings.client_choice import choose_client_certificate, read_configured_certificate
+from tasks.machines.hosts.settings.sources import SOURCE_FUNCTIONS, MemberSettings, parse_member_settings
 from tasks.machines.hosts.static_pods import StaticPod, parse_static_pod
 from tasks.machines.ssh.scripts import load_script
 from tasks.machines.ssh.shell import Shell
 
-_FUNCTIONS = load_script(__file__, "observe.sh")
+_FUNCTIONS = SOURCE_FUNCTIONS + load_script(__file__, "observe.sh")
 _MAX_MANIFESTS, _MAX_MANIFEST_BYTES = 64, 65536  # kubeadm writes four, of up to 4 KB
 
 
@@ -107,7 +110,7 @@ def build_facts_script(query: FactQuery) -> str:
 
 
 def _join_calls(kind: HostKind, calls: Iterable[str]) -> str:
-    return f"{_FUNCTIONS}\n{kind.find_member_script()}" + "\n".join([*calls, "clock end", ""])
+    return f"{_FUNCTIONS}\n{kind.require_settings_script(with_next_start=True)}" + "\n".join([*calls, "clock end", ""])
 
 
 def _list_data_calls(query: FactQuery) -> list[str]:
@@ -314,24 +317,65 @@ def _parse_data_dir_process(lines: FactLines, row: list[str]) -> DataDirProcess:
 
 
 def _parse_service(query: FactQuery, lines: FactLines) -> ServiceFact:
-    environ = None
-    if lines.first("service_environ") is not None:
-        environ = dict(pair.partition("=")[::2] for pair in lines.first_text("service_environ").splitlines())
     service = query.kind.parse_service(lines)
     program = lines.first_text("service_program")
     replaced = None
     if program:
         replaced = program.endswith(" (deleted)") or _runs_previous_version(program, lines.first_text("etcd_program"))
     process_facts: dict[str, object] = {
-        "environ": environ,
         "program": program.removesuffix(" (deleted)"),
         "exe_replaced": replaced,
     }
     process_facts["deleted_files"] = sorted({row[0] for row in lines.rows("service_deleted", 1)})
-    process_facts["next_data_dir"] = lines.first_text("service_next_data_dir")
     process_facts["proxy_variables"] = sorted(lines.first_text("service_proxy").split())
-    forcing_files = sorted({lines.decode_text(row[0]) for row in lines.rows("service_forces", 1)})
-    return build_validated(ServiceFact, **vars(service) | process_facts | {"force_new_cluster_in": forcing_files})
+    return build_validated(ServiceFact, **vars(service) | process_facts | _parse_settings(query.kind, lines))
+
+
+def _parse_settings(kind: HostKind, lines: FactLines) -> dict[str, object]:
+    """The fields of :class:`ServiceFact` about etcd's settings."""
+    member = parse_member_settings(lines)
+    # Our own file is written again before any restart, and then no longer overrides what someone has added elsewhere.
+    lasting = parse_member_settings(lines, kind.host.paths.env_file) if kind.permits_setup_changes else member
+    facts: dict[str, object] = {"force_new_cluster_in": lasting.find_forcing_file()}
+    if lines.first("service_readable"):
+        facts["environ"] = _select_running_settings(kind, member, lines.first_text("service_data_dir"))
+    if member.next is None or member.start is None:
+        return facts
+    is_known = member.start.is_exact or member.running is None
+    facts["planned"] = build_validated(
+        PlannedSettings,
+        values=member.next.values,
+        used_values=member.running.values if member.running else {},
+        is_exact=member.start.is_exact,
+        is_hidden=not member.start.shows_command and "ETCD_LISTEN_PEER_URLS" not in member.start.invocation.variables,
+        problem=member.next.problem if is_known or member.next.config_file else "",
+        settings_files=member.start.settings_files,
+        config_file=member.next.config_file,
+    )
+    if kind.permits_setup_changes:
+        return facts
+    if member.start.is_exact and not member.pod:
+        keeps_data_dir = lines.first("service_keeps_data_dir")
+        facts["next_data_dir"] = kind.host.paths.data_dir if keeps_data_dir else member.next.get_path("ETCD_DATA_DIR")
+    if kind.host.client_scheme == "https":
+        choice = choose_client_certificate(member.next, member.next_files, read_configured_certificate(kind.host))
+        facts["login_doubt"] = choice.doubt
+    return facts
+
+
+def _select_running_settings(kind: HostKind, member: MemberSettings, data_dir: str) -> dict[str, str]:
+    """Our own setup has only variables, which are compared with its files. Another tool's may have any form.
+
+    Args:
+        data_dir: The directory of the timeline that another tool's member runs; empty if it keeps its data elsewhere.
+    """
+    if member.running is None:
+        return {}
+    variables = {name: word.text for name, word in member.running.invocation.variables.items()}
+    if not kind.permits_setup_changes:
+        variables = member.running.values | ({"ETCD_DATA_DIR": data_dir} if data_dir else {})
+    # maintain-cluster sets that for one start only.
+    return {name: replace_control_chars(text) for name, text in variables.items() if "BOOTSTRAP_DEFRAG" not in name}
 
 
 def _runs_previous_version(running: str, installed: str) -> bool:

@@ -1,5 +1,6 @@
 """What a running member would find if it were started again: its unit, its settings, and the files that these name."""
 
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
@@ -7,10 +8,10 @@ from tasks.base.config.cluster import Host
 from tasks.base.run import task
 from tasks.base.untrusted_input import ForeignText, build_validated, translate_parse_errors
 from tasks.machines.hosts.fact_lines import FactLines
-from tasks.machines.hosts.facts import HostFacts
+from tasks.machines.hosts.facts import HostFacts, PlannedSettings
 from tasks.machines.hosts.kinds import get_host_kind
 from tasks.machines.ssh.errors import is_transient_host_error
-from tasks.machines.ssh.scripts import load_script
+from tasks.machines.ssh.scripts import load_script, shell_assignments
 from tasks.machines.ssh.shell import open_shell
 
 _FUNCTIONS = load_script(__file__, "next_start.sh")
@@ -39,6 +40,7 @@ class NextStart:
     Args:
         settings: Its settings, by the names of their variables.
         used_settings: The settings of the running process.
+        problem: Why etcd would refuse its settings; empty if nothing shows that.
         missing_unit_files: The unit's own file, and the files with variables and the programs that it requires first.
         changed_unit_files: The unit's files that were changed after the process had started, if the settings don't show
             how.
@@ -51,6 +53,7 @@ class NextStart:
     settings: dict[ForeignText, ForeignText]
     used_settings: dict[ForeignText, ForeignText]
     files: tuple[NeededFile, ...] = ()
+    problem: ForeignText = ""
     missing_unit_files: tuple[ForeignText, ...] = ()
     changed_unit_files: tuple[ForeignText, ...] = ()
     missing_user: ForeignText = ""
@@ -72,14 +75,34 @@ def read_next_start(host: Host, facts: HostFacts) -> NextStart | None:
     script = get_host_kind(host).report_next_start_script(facts)
     if not script:
         return NextStart({}, {})
+    planned = facts.service.planned
+    if planned is None:
+        return None
+    # The kubelet restarts a pod whose manifest has changed, and of a script, only its last start is known.
+    is_exact = planned.is_exact and not host.is_kubeadm_node
+    settings = planned.values if is_exact else planned.used_values
+    values = shell_assignments(
+        named_files="".join(f"{kind} {path}\n" for kind, path in _list_named_files(settings)),
+        config_file=planned.config_file,
+        is_exact="yes" if is_exact else "",
+    )
     with open_shell(host) as shell:
-        output = shell.run(_FUNCTIONS + script, what="checking the next start of etcd")
+        output = shell.run(values + _FUNCTIONS + script, what="checking the next start of etcd")
     with translate_parse_errors(host.name):
-        return _parse_next_start(FactLines(output.stdout))
+        return _parse_next_start(FactLines(output.stdout), planned, settings)
 
 
-def _parse_next_start(lines: FactLines) -> NextStart | None:
-    if lines.first("next_settings") is None:
+def _list_named_files(settings: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+    """Yield the kind and the path of each file that etcd opens with these settings."""
+    for name, path in settings.items():
+        if name.endswith("_FILE"):
+            yield "certificate" if name.endswith(("_CERT_FILE", "_CA_FILE")) else "file", path
+        elif name == "ETCD_DATA_DIR":
+            yield "data", f"{path}/member"  # this may be a link, which the paths of the open files don't show
+
+
+def _parse_next_start(lines: FactLines, planned: PlannedSettings, settings: Mapping[str, str]) -> NextStart | None:
+    if lines.first("found") is None:
         return None
     problems = {int(number): problem for number, problem in lines.rows("unusable", 2)}
     certificates = {int(number): lines.decode_bytes(pem) for number, pem in lines.rows("certificates", 2)}
@@ -93,23 +116,16 @@ def _parse_next_start(lines: FactLines) -> NextStart | None:
         )
         for number, (kind, path) in enumerate(lines.rows("needed", 2))
     ]
-    settings = _parse_settings(lines.first_text("next_settings"))
-    has_own_settings = lines.first("used_settings") is not None
     return build_validated(
         NextStart,
         settings=settings,
-        used_settings=_parse_settings(lines.first_text("used_settings")) if has_own_settings else settings,
+        used_settings=planned.used_values,
+        problem=planned.problem,
         files=files,
         missing_unit_files=[lines.decode_text(path) for (path,) in lines.rows("missing_unit_file", 1)],
         changed_unit_files=sorted({lines.decode_text(path) for (path,) in lines.rows("changed_unit_file", 1)}),
         missing_user=lines.first_text("missing_user"),
-        settings_files=[lines.decode_text(path) for (path,) in lines.rows("settings_file", 1)],
+        settings_files=[planned.config_file] if planned.config_file else planned.settings_files,
         replaced_volumes=[lines.decode_text(path) for (path,) in lines.rows("replaced_volume", 1)],
         kubelet_problems=[problem for (problem,) in lines.rows("kubelet", 1)],
     )
-
-
-def _parse_settings(text: str) -> dict[str, str]:
-    """The last value of a name counts; for etcd, an empty one is none."""
-    values = dict(line.partition("=")[::2] for line in text.splitlines())
-    return {name: value for name, value in values.items() if value}

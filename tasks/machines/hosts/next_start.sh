@@ -37,11 +37,9 @@ encode() {
   case $1 in *[!0-9A-Za-z./_@-]*) printf %s "$1" | base64 -w0 ;; *) printf '=%s' "$1" ;; esac
 }
 
-# Argument: settings. Prints the kind and the path of each file that etcd opens with them, one a line.
+# Prints the kind and the path of each file that etcd opens, one a line: $named_files, and those that it has open.
 list_needed_files() {
-  printf '%s\n' "$1" | sed -nE 's/^ETCD_[A-Z_]*(CERT|CA)_FILE=(.)/certificate \2/p; s/^ETCD_[A-Z_]*_FILE=(.)/file \1/p'
-  # This may be a link, which the paths of the open files don't show.
-  printf '%s\n' "$1" | sed -nE 's,^ETCD_DATA_DIR=(.+),data \1/member,p'
+  printf %s "${named_files?}"
   find "/proc/$etcd_pid/fd" \( -lname '*/snap/db' -o -lname '*.wal' \) -printf '%l\n' 2>/dev/null |
     while IFS= read -r path; do
       printf 'data %s\n' "${path%/*}" "$path"
@@ -50,10 +48,10 @@ list_needed_files() {
     done
 }
 
-# Arguments: the settings of the next start; the programs that it runs, one a line.
+# Argument: the programs that the next start runs, one a line.
 report_needed_files() {
-  printf 'next_settings\t%s\n' "$(encode "$1")"
-  needed_files=$({ list_needed_files "$1"; printf '%s\n' "$2" | sed -n 's,^/,program /,p'; } | sort -u)
+  printf 'found\tyes\n'
+  needed_files=$({ list_needed_files; printf '%s\n' "$1" | sed -n 's,^/,program /,p'; } | sort -u)
   set -- "$(readlink "/proc/$etcd_pid/cwd")"
   while read -r kind path; do
     printf 'needed\t%s\t%s\n' "$kind" "$(encode "$path")"
@@ -87,12 +85,6 @@ list_unit_programs() { unit_property "$1" | sed -n 's/^{ path=\(\/[^ ]*\) .* ign
 
 print_running_program() { readlink "/proc/$etcd_pid/exe" | sed 's/ (deleted)$//'; }
 
-# The file from which the running member has taken all its settings; nothing if there is none.
-print_config_file() {
-  cat "/proc/$etcd_pid/environ" "/proc/$etcd_pid/cmdline" | tr '\000' '\n' |
-    sed -nE '/^--?config-file$/{n;p;}; s/^(ETCD_CONFIG_FILE|--?config-file)=//p' | sed -n '/^\//p'
-}
-
 # Argument: a file of the unit that may have changed since the start.
 report_unit_start() {
   [ "$etcd_pid" != 0 ] || return 0
@@ -101,7 +93,7 @@ report_unit_start() {
     -p User -p DynamicUser -- "$etcd_runs")
   # systemd does not notice a new directory of drop-ins before its next reload.
   unit_files="$(unit_property FragmentPath) $(unit_property DropInPaths) /etc/systemd/system/$etcd_runs.d/*.conf"
-  unit_files="$unit_files $(print_config_file)"
+  unit_files="$unit_files ${config_file?}"
   user=$(unit_property User)
   if [ -n "$user" ] && [ "$(unit_property DynamicUser)" != yes ] && ! getent passwd "$user" >/dev/null; then
     printf 'missing_user\t%s\n' "$(encode "$user")"
@@ -113,23 +105,17 @@ report_unit_start() {
   done
 
   # If a script starts etcd, the unit does not show its settings; but they are the same while no file has changed.
-  programs=$(list_unit_programs ExecStart) used=$(etcd_process_settings)
-  if has_plain_command && [ "$programs" -ef "/proc/$etcd_pid/exe" ]; then
-    given=$(etcd_given)
-    for path in $(unit_property EnvironmentFiles | sed 's/ (ignore_errors=.*//'); do
-      printf 'settings_file\t%s\n' "$(encode "$path")"
-    done
-  else
-    has_plain_command || programs=$(printf '%s\n' "$programs"; print_running_program)
-    given=$used unit_files="$unit_files $(unit_property EnvironmentFiles | sed 's/ (ignore_errors=.*//')"
+  programs=$(list_unit_programs ExecStart)
+  if [ -z "${is_exact?}" ]; then
+    programs=$(printf '%s\n' "$programs"; print_running_program)
+    unit_files="$unit_files $(unit_property EnvironmentFiles | sed 's/ (ignore_errors=.*//')"
   fi
-  printf 'used_settings\t%s\n' "$(encode "$used")"
   started=$(compute_start_time)
   for path in $unit_files; do
     [ "$path" = "$1" ] || [ -z "$(find -L "$path" -maxdepth 0 -newerct "@$started" 2>/dev/null)" ] ||
       printf 'changed_unit_file\t%s\n' "$(encode "$path")"
   done
-  report_needed_files "$given" "$programs"
+  report_needed_files "$programs"
 }
 
 # Arguments: for each hostPath volume of a static pod, its path in the container and that on the host. A container keeps
@@ -144,6 +130,5 @@ report_pod_start() {
     fi
     shift 2
   done
-  # shellcheck disable=SC2154 # set in kinds/other_setup.sh
-  report_needed_files "$etcd_used" "$(print_running_program)"
+  report_needed_files "$(print_running_program)"
 }

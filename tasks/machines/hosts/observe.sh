@@ -126,10 +126,9 @@ find_separate_log_dir() {
   [ -n "${etcd_base-}" ] || return 0
   # shellcheck disable=SC2154 # set in kinds/other_setup.sh
   if [ "$etcd_pid" = 0 ]; then
-    log_dir=$(etcd_given 2>/dev/null | sed -n 's/^ETCD_WAL_DIR=//p' | tail -n 1) seen_as=$log_dir
+    log_dir=$(etcd_next_setting ETCD_WAL_DIR) seen_as=$log_dir
   else
     log_dir=$(etcd_setting ETCD_WAL_DIR) seen_as=$(etcd_file ETCD_WAL_DIR)
-    case $log_dir in '' | /*) ;; *) log_dir=${seen_as#"/proc/$etcd_pid/root"} ;; esac
   fi
   [ "${log_dir%/}" = "$1/member/wal" ] || [ "$seen_as" -ef "$1/member/wal" ] || printf %s "${log_dir%/}"
 }
@@ -208,7 +207,7 @@ report_data_dir() {
   for entry in "$1"/* "$1"/.[!.]* "$1"/..?*; do
     if [ ! -e "$entry" ] && [ ! -L "$entry" ]; then continue; fi
     name=${entry##*/}
-    case $name in lost+found | [0-9]* | .[0-9]*.part | replaced | timeline.json | prepared.json | start-empty) continue ;; esac
+    case $name in lost+found | fixtures | [0-9]* | .[0-9]*.part | replaced | timeline.json | prepared.json | start-empty) continue ;; esac
     count=$((count + 1))
     [ "$count" -gt 10 ] || blob data_entry "$name"
     if [ "$name" = member ] && [ -d "$entry" ]; then
@@ -267,26 +266,25 @@ report_data_users() {
   return 0
 }
 
-# Another tool may have given settings as flags, and its data directory contains those of all timelines.
-report_settings() {
-  if [ -z "${etcd_base-}" ]; then tr '\000' '\n' <"/proc/$1/environ"; return 0; fi
+# Prints the sources of the settings of another tool's member. Its data directory contains those of all timelines, and it
+# may have another name for it: that of a link, or a path in its pod.
+report_other_settings() {
   # shellcheck disable=SC2154 # set in kinds/other_setup.sh
-  printf '%s\n' "$etcd_used"
-  dir=$(etcd_setting ETCD_DATA_DIR)  # a pod may see it under another path
-  if [ "$dir" = "$etcd_base" ] || [ "/proc/$1/root$dir" -ef "$etcd_base" ]; then echo "ETCD_DATA_DIR=$(etcd_directory)"; fi
+  printf %s "$etcd_sources"
+  dir=$(etcd_setting ETCD_DATA_DIR)
+  if [ "$dir" = "$etcd_base" ] || [ "/proc/$etcd_pid/root$dir" -ef "$etcd_base" ]; then
+    blob service_data_dir "$(etcd_directory)"
+  fi
+  [ ! "$(etcd_next_setting ETCD_DATA_DIR)" -ef "$etcd_base" ] || plain service_keeps_data_dir yes
 }
 
 # A process of the service manager: the settings it was started with, even if the files have changed.
 report_process() {
   [ -d "/proc/$1" ] || return 0
   if [ -r "/proc/$1/environ" ]; then
-    settings=$(report_settings "$1" 2>/dev/null | while IFS= read -r pair; do
-      case $pair in
-      ETCD_*BOOTSTRAP_DEFRAG*) ;; # for one start only, by maintain-cluster
-      ETCD_* | GOMAXPROCS=*) printf '%s\n' "$pair" ;;
-      esac
-    done)
-    blob service_environ "$settings"
+    # shellcheck disable=SC2154 # set in kinds/other_setup.sh
+    [ -n "${etcd_base-}" ] || print_process_sources "$1"
+    plain service_readable yes
     # Only the names: the address of a proxy may contain a password.
     blob service_proxy "$(tr '\000' '\n' 2>/dev/null <"/proc/$1/environ" | sed -nE 's/^((https|no)_proxy|(HTTPS|NO)_PROXY)=.+/\1/p')"
   fi
@@ -310,12 +308,6 @@ is_young() {
 ends_soon() {
   while is_young "$1" 3; do sleep 0.1; done
   [ ! -d "/proc/$1" ]
-}
-
-# Arguments: files that the next start of etcd reads. Prints those that make it form a cluster of its own.
-report_force_new_cluster() {
-  grep -ilsE -e '^[^#]*(-force-new-cluster([^=]|$)|force.new.cluster=.?(t|1))' -- "$@" </dev/null |
-    while IFS= read -r path; do blob service_forces "$path"; done
 }
 
 report_host() {

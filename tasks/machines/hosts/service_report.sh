@@ -12,12 +12,13 @@ mark_starts() { sed 's/^{.*"msg":"Running: ".*/Starting etcd/'; }
 # Argument: a log file.
 log_report() { tail -n 400 -- "$1" 2>/dev/null | mark_starts | select_problems; }
 
-# Argument: a unit. Prints its properties, an empty line, its log, and the last denial by SELinux or AppArmor.
+# Arguments: a unit; optionally the Unix time from which its log counts. Prints its properties, an empty line, its log, and
+# the last denial by SELinux or AppArmor.
 unit_report() {
   systemctl show -p LoadState -p LoadError -p ActiveState -p Result -p ExecMainStatus -p DropInPaths -- "$1" 2>&1 || :
   echo
   journalctl --sync 2>/dev/null || :  # on a busy host the last lines are not in it yet
-  journalctl -u "$1" -n 400 --no-pager -o cat 2>/dev/null | select_problems
+  journalctl -u "$1" -n 400 ${2:+"--since=@$2"} --no-pager -o cat 2>/dev/null | select_problems
   { journalctl -k -n 300 --no-pager -o cat; tail -n 300 /var/log/audit/audit.log; } 2>/dev/null \
     | grep -E '(avc: +denied|apparmor="DENIED").*etcd' | tail -n 1 || :
 }

@@ -16,6 +16,7 @@ from tasks.machines.hosts.facts import FileFact, HostFacts, ServiceFact
 from tasks.machines.hosts.history_file import history_file_path
 from tasks.machines.hosts.kinds import get_host_kind
 from tasks.machines.hosts.kinds.base import DirectorySpec
+from tasks.machines.hosts.settings.reader import is_setting_true
 from tasks.machines.hosts.systemd_units import effective_unit_lines, starts_member_alike
 from tasks.machines.install.actions import EnsureSystemUser, StartMember, WaitUntilReady, WriteConfig, readiness_timeout
 from tasks.machines.install.binaries import exec_permission_errors, with_member_version
@@ -23,7 +24,6 @@ from tasks.machines.install.config import member_config_paths, render_config_fil
 from tasks.machines.install.identity import choose_second_cluster_prefix, same_machine_errors
 from tasks.machines.install.static_pod_checks import static_pod_errors
 from tasks.machines.install.unmanaged import (
-    is_setting_true,
     member_conflict_errors,
     parse_unit_user,
     required_data_owner,
@@ -310,23 +310,23 @@ def force_new_cluster_errors(host: Host, facts: HostFacts) -> tuple[Refused, ...
 
     Our own env file does not count here: it is written again before any restart.
     """
-    kind = get_host_kind(host)
-    own_paths = (host.paths.env_file,) if kind.permits_setup_changes else ()
-    paths = [path for path in facts.service.force_new_cluster_in if path not in own_paths]
-    if not paths:
+    path = facts.service.force_new_cluster_in
+    if not path:
         return ()
+    is_config_file = facts.service.planned is not None and path == facts.service.planned.config_file
     return (
         Refused(
-            f"--force-new-cluster is set in {', '.join(paths)}: at its next start, etcd removes all other members",
+            f"--force-new-cluster is set in {path}: at its next start, etcd removes all other members",
             host=host.name,
-            remedy=f"delete it there{kind.reload_note}",
+            remedy=f"delete it there{'' if is_config_file else get_host_kind(host).reload_note}",
         ),
     )
 
 
 def has_force_new_cluster(host: Host, facts: HostFacts) -> bool:
-    """Whether a manual recovery has left ``--force-new-cluster`` in the env file."""
-    return is_setting_true(parse_env_file(facts.file(host.paths.env_file).text).get("ETCD_FORCE_NEW_CLUSTER"))
+    """Whether a manual recovery has left ``--force-new-cluster`` in our own env file."""
+    kind = get_host_kind(host)
+    return kind.permits_setup_changes and is_setting_true(kind.get_settings(facts).get("ETCD_FORCE_NEW_CLUSTER"))
 
 
 def restart_reasons(cluster: Cluster, host: Host, facts: HostFacts) -> tuple[str, ...]:

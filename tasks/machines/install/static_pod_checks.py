@@ -74,7 +74,8 @@ def other_manifest_errors(host: Host, facts: HostFacts) -> Iterator[Refused]:
 
 
 def _data_dir_errors(host: Host, facts: HostFacts, pod: StaticPod) -> Iterator[Refused]:
-    if not (path_in_pod := pod.flags.get("data-dir")):  # it is in a configuration file, or a variable
+    planned = facts.service.planned
+    if not (path_in_pod := planned.values.get("ETCD_DATA_DIR") if planned else pod.flags.get("data-dir")):
         return
     data_dir, state_file = pod.host_path(path_in_pod), get_state_file(facts)
     if not data_dir:

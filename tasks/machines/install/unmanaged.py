@@ -20,6 +20,7 @@ from tasks.machines.hosts.env_file import parse_env_file
 from tasks.machines.hosts.facts import DataDirProcess, HostFacts
 from tasks.machines.hosts.kinds import get_host_kind
 from tasks.machines.hosts.service_logs import is_setup_error
+from tasks.machines.hosts.settings.reader import is_setting_true
 from tasks.machines.hosts.static_pods import KUBEADM_MANIFEST_PATH
 from tasks.machines.hosts.systemd_units import SYSTEMD_UNIT, format_disable_command, is_service_name
 from tasks.machines.install.identity import has_managed_config, has_managed_etcd, member_identity_error
@@ -364,16 +365,19 @@ def separate_log_errors(host: Host, facts: HostFacts) -> tuple[Refused, ...]:
     return (Refused(message, host=host.name, remedy=remedy),)
 
 
-def is_setting_true(value: str | None) -> bool:
-    """Whether a setting is true by Go's rules."""
-    return (value or "").lower() in ("1", "t", "true")
-
-
 def effective_etcd_settings(host: Host, facts: HostFacts) -> dict[str, str]:
     """The settings of the running process; if there is none, those of the next start."""
     if facts.service.environ is not None:
         return facts.service.environ
+    if facts.service.planned and not get_host_kind(host).permits_setup_changes:
+        return _with_host_data_dir(facts, facts.service.planned.values)
     return parse_env_file(facts.file(host.paths.env_file).text)
+
+
+def _with_host_data_dir(facts: HostFacts, settings: dict[str, str]) -> dict[str, str]:
+    """A link or a pod may give the data directory another name; it is left out if the host's is unknown."""
+    others = {name: value for name, value in settings.items() if name != "ETCD_DATA_DIR"}
+    return others | {"ETCD_DATA_DIR": facts.service.next_data_dir} if facts.service.next_data_dir else others
 
 
 def mixed_cluster_errors(statuses: Mapping[str, MemberStatus]) -> tuple[EtcdFlowsError, ...]:

@@ -134,6 +134,15 @@ def is_issued_by(certificate: x509.Certificate, authorities: Iterable[x509.Certi
     return False
 
 
+def is_chain_trusted(chain_pem: bytes, ca_pem: bytes) -> bool:
+    """Whether a CA has issued the certificate or one of the intermediate CAs after it, or is that certificate."""
+    try:
+        authorities, chain = parse_pem_certificates(ca_pem), parse_pem_certificates(chain_pem)
+    except ValueError:
+        return False
+    return any(certificate in authorities or is_issued_by(certificate, authorities) for certificate in chain)
+
+
 def _verify_issuer(certificate: x509.Certificate, authority: x509.Certificate) -> None:
     try:
         certificate.verify_directly_issued_by(authority)

@@ -42,6 +42,9 @@ __all__ = ["FileWrite", "ScriptOutput", "Shell", "close_all_connections", "open_
 
 TIMEOUT_GRACE_SECONDS = 15.0  # seconds that this side waits longer than the host, which ends the command itself
 _TIMEOUT_EXIT_CODES = (124, 137)  # exit codes of timeout(1) after SIGTERM and after SIGKILL
+#: One for the command, one for its configuration file, one for the certificates in that. A member that keeps crashing
+#: may have changed after each.
+_MAX_SETTINGS_READINGS = 6
 
 
 @dataclass(frozen=True)
@@ -148,8 +151,7 @@ class Shell:
             else reserve_connection(self.host) as connection
         ):
             guarded = self.guard.wrap(script) if self.guard else script
-            prelude = get_host_kind(self.host).prelude_script()
-            output = self._run(connection, prelude + guarded, stdin, timeout)
+            output = self._run_with_prelude(connection, guarded, stdin, timeout)
         if self.guard:
             self.guard.check_output(output)
         self._check_exit_code(output, timeout, check, what)
@@ -178,6 +180,17 @@ class Shell:
         script = f"{before}{build_write_files_script(files) if files else ''}{after}"
         if script.strip():
             self.run(script, stdin=[file.content for file in files], timeout=120, what="writing files")
+
+    def _run_with_prelude(
+        self, connection: PooledConnection, script: str, stdin: scripts.StdinData, timeout: float
+    ) -> ScriptOutput:
+        """Run a script with the functions of the host's kind; again if it first needs the member's settings read."""
+        kind = get_host_kind(self.host)
+        for _ in range(_MAX_SETTINGS_READINGS):
+            output = self._run(connection, kind.prelude_script() + script, stdin, timeout)
+            if not kind.read_required_settings(output.code, output.stdout):
+                return output
+        return self._run(connection, f"{kind.prelude_script()}etcd_accepts_last_reading=yes\n{script}", stdin, timeout)
 
     def _run(self, connection: PooledConnection, script: str, stdin: scripts.StdinData, timeout: float) -> ScriptOutput:
         sudo, reference = self._needs_sudo(), self.host.ssh.sudo_password

@@ -14,6 +14,7 @@ from tasks.errors import EtcdFlowsError, Refused
 from tasks.machines.etcd.quota import quota_too_low_errors
 from tasks.machines.hosts.adoption_record import find_unfinished_setup
 from tasks.machines.hosts.facts import HostFacts
+from tasks.machines.hosts.settings.reader import is_setting_true
 from tasks.machines.install import unmanaged
 from tasks.machines.install.identity import member_identity_error
 from tasks.machines.pki.authority import CertificateAuthority
@@ -122,7 +123,7 @@ def _unsafe_setting_errors(host: Host, facts: HostFacts) -> Iterator[Refused]:
             ),
         )
     for name, unsafe in _UNSAFE_SETTINGS.items():
-        if unmanaged.is_setting_true(settings.get(name)):
+        if is_setting_true(settings.get(name)):
             remedy = f"{unsafe.remedy_prefix}remove this setting with the current tool, and restart the member"
             yield Refused(f"etcd runs with {name}: {unsafe.reason}", host=host.name, remedy=remedy)
 
@@ -132,7 +133,7 @@ def _list_unauthenticated_access(settings: Mapping[str, str]) -> list[str]:
     listen_names = ("ETCD_LISTEN_CLIENT_URLS", "ETCD_LISTEN_PEER_URLS")
     auto_tls_names = ("ETCD_AUTO_TLS", "ETCD_PEER_AUTO_TLS")
     causes = [f"http in {name}" for name in listen_names if "http://" in settings.get(name, "http://localhost")]
-    causes += [name for name in auto_tls_names if unmanaged.is_setting_true(settings.get(name))]
+    causes += [name for name in auto_tls_names if is_setting_true(settings.get(name))]
     # etcd asks for client certificates as soon as it has a CA for them (ServerConfig in client/pkg/transport).
     if not causes and not settings.get("ETCD_TRUSTED_CA_FILE"):
         causes.append("no ETCD_TRUSTED_CA_FILE")

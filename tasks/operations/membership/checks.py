@@ -13,6 +13,7 @@ from tasks.data.cluster.state import ClusterState
 from tasks.errors import EtcdFlowsError, InputError, Refused
 from tasks.machines.etcd.members import MemberListEntry
 from tasks.machines.hosts.facts import HostFacts
+from tasks.machines.hosts.kinds import get_host_kind
 from tasks.machines.install.binaries import exec_permission_errors
 from tasks.machines.install.identity import latest_host_timeline
 from tasks.machines.install.unmanaged import member_conflict_errors, unmanaged_etcd_errors
@@ -94,8 +95,23 @@ def joining_host_errors(cluster: Cluster, host: Host, facts: HostFacts, quorum: 
     return (
         *host_ownership_errors(cluster, host, facts),
         *exec_permission_errors(host, facts),
+        *_join_settings_errors(host, facts),
         *disk_space_errors(host, facts, needed_bytes, "for a copy of the data and etcd's log"),
     )
+
+
+def _join_settings_errors(host: Host, facts: HostFacts) -> tuple[Refused, ...]:
+    """Another tool's member joins with the settings of its next start, so they have to be known."""
+    planned = facts.service.planned
+    if planned is None or get_host_kind(host).permits_setup_changes:
+        return ()
+    if planned.problem:
+        return (Refused(f"etcd would not start: {planned.problem}", host=host.name, remedy="correct that on the host"),)
+    if planned.is_hidden:
+        message = f"{host.existing} starts etcd through a script, so the settings with which it has to join are unknown"
+        remedy = "put them into the unit's variables or command, or join it with `etcdctl member add`"
+        return (Refused(message, host=host.name, remedy=remedy),)
+    return ()
 
 
 def downgrade_errors(state: ClusterState) -> tuple[EtcdFlowsError, ...]:

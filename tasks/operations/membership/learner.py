@@ -21,10 +21,11 @@ from tasks.errors import CommandFailed, EtcdFlowsError, HealthCheckFailed
 from tasks.machines.etcd.connect import connect_member
 from tasks.machines.etcd.etcdctl import etcdctl_function, parse_member_status, shell_for_running_member
 from tasks.machines.etcd.members import MemberListEntry, MemberStatus
-from tasks.machines.hosts.kinds import describe_log_location, get_host_kind
+from tasks.machines.hosts.kinds import get_host_kind
 from tasks.machines.hosts.kinds.base import MAX_SERVICE_RESTARTS
 from tasks.machines.hosts.service_logs import explain_service_failure
 from tasks.machines.install.actions import PROCESS_WORK_SCRIPT
+from tasks.machines.install.removal import StopMember
 from tasks.machines.plans.model import PlainAction, RunContext, fingerprint
 from tasks.machines.ssh.scripts import load_script, shell_assignments, shell_function
 from tasks.machines.ssh.shell import Shell
@@ -53,6 +54,18 @@ class AddLearner(MembershipChange):
 
 
 @dataclass(frozen=True)
+class RemoveLearner(MembershipChange):
+    """Remove the learner with a peer URL; does nothing if there is none, and never removes a voting member."""
+
+    peer_url: str
+
+    def pending_command(self, members: Iterable[MemberListEntry]) -> str:
+        """See :class:`tasks.operations.shared_steps.member_list.MembershipChange`."""
+        learners = (member for member in members if member.learner and self.peer_url in member.peer_urls)
+        return next((f"member remove {learner.member_id}" for learner in learners), "")
+
+
+@dataclass(frozen=True)
 class LearnerProgress:
     """The current state of the new member.
 
@@ -70,6 +83,11 @@ class LearnerProgress:
     disk_usage_kib: int
     status: MemberStatus | None
     refuses_login: bool = False
+
+    @property
+    def has_exited(self) -> bool:
+        """Whether etcd has ended, and its manager has given up, or has restarted it in vain."""
+        return self.active == "failed" or self.restarts >= MAX_SERVICE_RESTARTS
 
     def progress_marker(self, idle_seconds: float) -> tuple[float, ...]:
         """Return a value that changes at least every ``idle_seconds`` while etcd copies, loads or applies data."""
@@ -134,7 +152,7 @@ class StallDetector:
             peer_status: None if the other member does not respond.
             now: Seconds of the monotonic clock.
         """
-        if progress.active == "failed" or progress.restarts >= MAX_SERVICE_RESTARTS:
+        if progress.has_exited:
             return "etcd does not stay up"
         marker = progress.progress_marker(self.idle_seconds)
         # Applied entries are no progress while it is unknown how many there are.
@@ -169,7 +187,7 @@ class WaitForLearner(PlainAction):
         """Wait until the member has caught up.
 
         Raises:
-            HealthCheckFailed: etcd does not stay up, or makes no progress.
+            HealthCheckFailed: etcd does not stay up, and is no longer a member; or it makes no progress.
         """
         last_logged_at = time.monotonic()
         stall_detector = StallDetector(self.via, self.idle_seconds, last_progress_at=time.monotonic())
@@ -182,10 +200,24 @@ class WaitForLearner(PlainAction):
                 return
             now = time.monotonic()
             if reason := stall_detector.observe(progress, peer_status, now):
-                raise _learner_failure(shell, reason)
+                error = _learner_failure(shell, reason)
+                if progress.has_exited:
+                    self._withdraw_learner(shell, context, error)
+                raise error
             if now - last_logged_at > _LOG_INTERVAL_SECONDS:
                 last_logged_at = now
                 emit("progress", _format_progress(progress, peer_status), host=host.name)
+
+    def _withdraw_learner(self, shell: Shell, context: RunContext, error: HealthCheckFailed) -> None:
+        """Stop a learner that exits, and remove it: while it is listed, etcd accepts no other one."""
+        peer = context.cluster.host(self.via)
+        try:
+            StopMember().apply(shell, shell.host, context)
+            RemoveLearner(shell.host.peer_url).apply(Shell(peer, context.lock.guard(peer)), peer, context)
+        except EtcdFlowsError as removal_error:
+            emit("warning", Message("the learner could not be removed: ", removal_error.message), host=shell.host.name)
+        else:
+            error.state = "it was stopped, and removed from the member list again; the other members keep running"
 
 
 def _query_peer_status(shell: Shell) -> MemberStatus | None:
@@ -206,13 +238,13 @@ def _format_progress(progress: LearnerProgress, peer_status: MemberStatus | None
 
 def _learner_failure(shell: Shell, reason: str) -> HealthCheckFailed:
     """Return the error for a learner that does not catch up, with the cause from its log."""
-    script = get_host_kind(shell.host).report_failure_script()
-    service_report = shell.run(script + "\n", check=False, what="reading the log").text
+    kind = get_host_kind(shell.host)
+    service_report = shell.run(kind.report_failure_script() + "\n", check=False, what="reading the log").text
     return HealthCheckFailed(
         f"{reason}: {explain_service_failure(service_report)}",
         host=shell.host.name,
         state="it is still a learner; the other members keep running",
-        remedy=f"{describe_log_location(shell.host)} show more; fix the cause, then run it again to resume",
+        remedy=f"{kind.join_log_location} show more; fix the cause, then run it again to resume",
     )
 
 

@@ -5,6 +5,7 @@ from tasks.base.messages import Command, Message
 from tasks.base.output.units import format_size
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.machines.hosts.facts import HostFacts
+from tasks.machines.hosts.settings.client_choice import CLIENT_CERTIFICATE_REMEDY
 from tasks.machines.install.host_steps import unmounted_disk_errors
 from tasks.machines.install.static_pod_checks import other_manifest_errors
 from tasks.machines.install.unmanaged import member_conflict_errors, separate_log_errors, unmanageable_data_errors
@@ -44,5 +45,14 @@ def host_ownership_errors(cluster: Cluster, host: Host, facts: HostFacts) -> lis
             or unmanageable_data_errors(cluster, host, facts)
             or separate_log_errors(host, facts)
             or other_manifest_errors(host, facts)
+            or _login_errors(host, facts)
         ),
     ]
+
+
+def _login_errors(host: Host, facts: HostFacts) -> list[Refused]:
+    """Data is given only to a member that can be asked for it afterwards."""
+    if not facts.service.login_doubt:
+        return []
+    message = f"etcd-flows could not log in after the next start of etcd, to verify it: {facts.service.login_doubt}"
+    return [Refused(message, host=host.name, remedy=CLIENT_CERTIFICATE_REMEDY)]

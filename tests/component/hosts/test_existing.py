@@ -13,18 +13,6 @@ from tests.support.config import etcd_specs
 
 OLD, NEW = "20261222093949", "20261222093950"
 
-CONFIGURATION = """# etcd's configuration
-name: 'db'
-listen-client-urls: https://10.0.0.21:2379,http://[::1]:2379  # not all
-client-transport-security:
-  cert-file: "/a.pem"
-  client-cert-auth: true
-peer-transport-security:
-    cert-file: /b.pem
-log-outputs:
-snapshot-count: 5000
-"""
-
 
 @pytest.fixture
 def host(tmp_path: Path) -> Host:
@@ -38,25 +26,6 @@ def host(tmp_path: Path) -> Host:
     paths = replace(etcd_specs.make_paths(), data_dir=str(data), record_dir=str(own_dir))
     ssh = etcd_specs.LOCAL.model_copy(update={"sudo": "none"})
     return etcd_specs.make_host(existing="etcd.service", paths=paths, ssh=ssh)
-
-
-def test_settings_are_read_from_variables_and_flags(host: Host) -> None:
-    words = "ETCD_NAME=a PATH=/bin /usr/bin/etcd --data-dir=/x=y --name b --client-cert-auth --snapshot-count 5 -v2"
-    settings = Shell(host).run(f"printf '%s\\n' {words} | etcd_settings").text.splitlines()
-    assert settings == [
-        "ETCD_NAME=a", "ETCD_DATA_DIR=/x=y", "ETCD_NAME=b", "ETCD_CLIENT_CERT_AUTH=true", "ETCD_SNAPSHOT_COUNT=5",
-        "ETCD_V2=true",
-    ]  # fmt: skip
-
-
-def test_settings_are_read_from_a_configuration_file(host: Host, tmp_path: Path) -> None:
-    (tmp_path / "etcd.yml").write_text(CONFIGURATION)
-    words = f"ETCD_NAME=unused /usr/bin/etcd --config-file {tmp_path}/etcd.yml"
-    settings = Shell(host).run(f"printf '%s\\n' {words} | etcd_settings").text.splitlines()
-    assert settings == [
-        "ETCD_NAME=db", "ETCD_LISTEN_CLIENT_URLS=https://10.0.0.21:2379,http://[::1]:2379", "ETCD_CERT_FILE=/a.pem",
-        "ETCD_CLIENT_CERT_AUTH=true", "ETCD_PEER_CERT_FILE=/b.pem", "ETCD_SNAPSHOT_COUNT=5000",
-    ]  # fmt: skip
 
 
 @pytest.mark.parametrize("interrupted", ["", "not named", "moved", "named", "linked", "ended"])

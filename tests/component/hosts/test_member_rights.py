@@ -13,9 +13,10 @@ from typing import Any
 import pytest
 
 from deployments.cli import discover
+from tasks.machines.hosts.fact_lines import FactLines
 from tasks.machines.hosts.gather import FactQuery, build_facts_script
 from tasks.machines.hosts.kinds import get_host_kind
-from tasks.machines.ssh.scripts import shell_assignments
+from tasks.machines.hosts.settings.sources import parse_member_settings
 from tasks.machines.ssh.shell import Shell
 from tests.support.existing_clusters.etcdadm import EtcdadmAuthority
 from tests.support.hosts.hostile_user import (
@@ -93,12 +94,11 @@ def test_the_files_that_a_member_names_are_read_with_its_rights(machine: Hostile
     query = FactQuery.for_host(machine.with_existing_setup, user=USER, stat=(), contents=("/nowhere/ca.crt",))
     script, marker = build_facts_script(query), base64.b64encode(b"name: " + SECRET)
     if reader == "settings":
-        settings, marker = {"ETCD_CONFIG_FILE": path}, SECRET
-        script = 'etcd_pid=$pid; echo "ETCD_CONFIG_FILE=$path" | etcd_settings "/proc/$pid/root"'
+        settings, script = {"ETCD_CONFIG_FILE": path}, 'require_settings running; echo "$etcd_sources"'
     if reader == "etcdctl":
-        script, marker = "member_etcdctl version", SECRET
+        script, marker = "require_settings running; member_etcdctl version", SECRET
     with run_impostor(machine, **settings) as (pid, _):
-        script = define_unit_with_main_process(pid) + shell_assignments(pid=str(pid), path=path) + script
+        script = define_unit_with_main_process(pid) + script
         assert marker not in Shell(machine.with_existing_setup).run(script, check=False).stdout
         (machine.secrets / "file").chmod(0o644)
         assert marker in Shell(machine.with_existing_setup).run(script, check=False).stdout
@@ -120,17 +120,19 @@ def test_the_environment_file_of_another_tool_is_parsed_as_systemd_does(machine:
     write_file(
         machine.root / "systemctl",
         f"""#!/bin/sh
-case $3 in
-  EnvironmentFiles) echo "{machine.data}/etcd.env (ignore_errors=no)" ;;
-  Environment) echo 'ETCD_NAME=unused "ETCD_CORS=a b" LEVEL=warn' ;;
-  ExecStart) echo '{{ path=/etcd ; argv[]=/etcd $ARGS --log-level=${{LEVEL}} ; ignore_errors=no }}' ;;
-esac
+cat <<'END'
+EnvironmentFiles={machine.data}/etcd.env (ignore_errors=no)
+Environment=ETCD_NAME=unused "ETCD_CORS=a b" LEVEL=warn
+ExecStart={{ path=/etcd ; argv[]=/etcd $ARGS --log-level=${{LEVEL}} ; ignore_errors=no ; start_time=[n/a] }}
+END
 """,
         0o755,
     )
-    output = Shell(machine.with_existing_setup).run(f"PATH={machine.root}:$PATH; etcd_given")
+    output = Shell(machine.with_existing_setup).run(f"PATH={machine.root}:$PATH; print_start_sources")
+    settings = parse_member_settings(FactLines(output.stdout)).next
+    assert settings
     assert not (machine.secrets / "ran").exists()
-    assert dict(line.split("=", 1) for line in output.text.splitlines()) == {
+    assert settings.values == {
         "ETCD_NAME": command,
         "ETCD_CORS": "a b",
         "ETCD_DATA_DIR": "/my data",
@@ -177,7 +179,8 @@ def test_etcdctl_reaches_a_member_that_reads_its_keys_through_a_group(
     ) as process:  # fmt: skip
         try:
             assert any(b"serving client traffic" in line for line in process.stderr or ())
-            script = f"{define_unit_with_main_process(process.pid)}member_etcdctl --endpoints={url} put a b"
+            script = f"{define_unit_with_main_process(process.pid)}require_settings running\n"
+            script += f"member_etcdctl --endpoints={url} put a b"
             assert shell.run(script).text == "OK"
         finally:
             process.kill()
@@ -192,6 +195,8 @@ def test_init_takes_a_client_certificate_whole_or_not_at_all(
     for name, content in contents.items():
         write_file(machine.secrets / name, content, key_mode if name == "client.key" else 0o644)
     with run_impostor(machine, ETCD_TRUSTED_CA_FILE=str(machine.secrets / "ca.crt")) as (pid, _):
-        monkeypatch.setattr(discover, "_FIND_ETCD_SCRIPT", f'etcd_is_member() {{ [ "$1" = {pid} ]; }}; etcd_find\n')
+        monkeypatch.setattr(
+            discover, "_FIND_ETCD_SCRIPT", f'etcd_is_member() {{ [ "$1" = {pid} ]; }}; require_settings running\n'
+        )
         pems = discover.fetch_existing_client_cert(machine.host)
     assert pems == (tuple(f"{content}\n" for content in contents.values()) if key_mode == 0o644 else ())

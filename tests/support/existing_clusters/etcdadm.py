@@ -133,7 +133,11 @@ class EtcdadmAuthority:
         return ssl.DER_cert_to_PEM_cert(der.replace(draft.signature, signature)).encode()
 
     def leaf(self, name: str, member: str, address: str, days: int = 365) -> tuple[bytes, bytes]:
-        """Issue a certificate, and return it with its key. Its ``days`` began 30 days ago."""
+        """Issue a certificate, and return it with its key. Its ``days`` began 30 days ago.
+
+        Args:
+            name: One of etcdadm's, or ``server-only``: that of a server, which can't be used as a client's.
+        """
         suffix = {"etcdctl-etcd-client": "-etcdctl", "apiserver-etcd-client": "-kube-apiserver-etcd-client"}
         attributes = [x509.NameAttribute(NameOID.COMMON_NAME, member + suffix.get(name, ""))]
         if name in suffix:
@@ -141,7 +145,7 @@ class EtcdadmAuthority:
         key = rsa.generate_private_key(65537, 2048)
         builder = self._builder(x509.Name(attributes), key, days, x509.random_serial_number())
         builder = builder.add_extension(_usage(sign=False), critical=True)
-        usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
+        usages = [] if name == "server-only" else [ExtendedKeyUsageOID.CLIENT_AUTH]
         if name not in suffix:
             usages.insert(0, ExtendedKeyUsageOID.SERVER_AUTH)
             ips = [address, "127.0.0.1"] if name == "server" else [address]

@@ -256,6 +256,22 @@ WITHOUT_PEER_TLS = replace(
     },
 )
 
+#: As Pigsty's, with a log file; and the client port has a certificate that is only a server's.
+WITH_LOG_FILE = replace(
+    BY_HAND,
+    certificates={"server-only": "db", "peer": "db-peer", "etcdctl-etcd-client": "admin-{name}"},
+    files={
+        path: text.replace(
+            "User=etcd", "User=etcd\nLogsDirectory=db\nEnvironment=ETCD_ROOT_PASSWORD=never-shown"
+        ).replace(
+            "client-transport-security:",
+            "enable-log-rotation: yes\nlog-outputs:\n- /var/log/db/etcd.log\ngrpc-keepalive-timeout: 2e10\n"
+            "client-transport-security:",
+        )
+        for path, text in BY_HAND.files.items()
+    },
+)
+
 
 def install_cluster(layout: Layout, hosts: list[LabHost], programs: Path) -> etcdadm.EtcdadmAuthority:
     """Install and start all members at the same time; returns their CA."""

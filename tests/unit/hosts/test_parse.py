@@ -18,6 +18,7 @@ from tasks.machines.hosts.kinds.own_unit import OwnUnitHost
 from tasks.machines.hosts.kinds.static_pod import StaticPodHost
 from tasks.machines.hosts.kinds.supervisor import SupervisorHost
 from tests.support.config.etcd_specs import make_host
+from tests.support.hosts.setting_sources import format_process_sources
 
 OWN_UNIT = OwnUnitHost(make_host())
 QUERY = FactQuery("h", frozenset({"/b"}), frozenset({"/a"}), "/var/lib/etcd", "/opt/bin/etcd", "etcd", OWN_UNIT)
@@ -83,7 +84,8 @@ def test_the_data_is_parsed_without_facts_about_the_service(kind: Callable[[Host
 def test_all_facts_are_parsed_from_complete_output() -> None:
     extra = (
         f"service_systemd\t{encode_base64(UNIT)}",
-        f"service_environ\t{encode_base64('ETCD_NAME=a=b' + chr(10) + 'GOMAXPROCS=2')}",
+        "service_readable\tyes",
+        *format_process_sources(["ETCD_NAME=a=b", "GOMAXPROCS=2"]),
     )
     program = f"service_program\t{encode_base64('/opt/bin/etcd (deleted)')}"
     facts = parse_host_facts(QUERY, script_output(*extra, program), began=1000.0, ended=1000.4)
@@ -133,7 +135,7 @@ def test_all_facts_are_parsed_from_complete_output() -> None:
 def test_settings_with_which_no_etcd_runs_are_refused(setting: str, valid: bool) -> None:
     unit = f"service_systemd\t{encode_base64('LoadState=loaded')}"
     with nullcontext() if valid else pytest.raises(CommandFailed, match="damaged"):
-        parse_host_facts(QUERY, script_output(unit, f"service_environ\t{encode_base64(setting)}"))
+        parse_host_facts(QUERY, script_output(unit, "service_readable\tyes", *format_process_sources([setting])))
 
 
 def test_a_missing_unit_and_an_unmeasured_clock_are_unknown() -> None:

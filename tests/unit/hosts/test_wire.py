@@ -27,8 +27,8 @@ files = sorted(Path("tasks").rglob("*.sh"))
 for file in files:
     file.write_text("another version")
 paths = SimpleNamespace(data_dir="/data", state_file="/state", install_dir="/bin", prefix="")
-member = {"name": "h", "peer_url": "https://h:2380", "client_port": 2379}
-kind = get_host_kind(SimpleNamespace(paths=paths, service="systemd", existing="etcd.service", **member))
+member = {"name": "h", "peer_port": 2380, "client_port": 2379, "service": "systemd", "existing": "etcd.service"}
+kind = get_host_kind(type("Host", (), {"paths": paths, **member})())
 query = gather.FactQuery("h", frozenset(), frozenset(), "/data", "/etcd", "etcd", kind)
 made = [gather.build_facts_script(query), connectivity.connectivity_script(()), probe.listening_sockets_script([2379])]
 made.append(kind.prelude_script())

@@ -88,9 +88,21 @@ class HostKind(ABC):
     def prelude_script(self) -> str:
         """Return the shell variables and functions that are put in front of every script on this host."""
 
-    @abstractmethod
-    def find_member_script(self) -> str:
-        """Return the commands that have to run before any fact is reported."""
+    def require_settings_script(self, *, with_next_start: bool = False) -> str:
+        """Return the commands that have to come before those that use the settings of the running member.
+
+        They may end the script, for :meth:`read_required_settings`. So all commands before them must be safe to repeat,
+        and the script must have no input.
+        """
+        return ""
+
+    def read_required_settings(self, code: int, stdout: bytes) -> bool:
+        """Whether a script with this exit code and output has to be sent again, with a new :meth:`prelude_script`.
+
+        Raises:
+            CommandFailed: The output is damaged.
+        """
+        return False
 
     @abstractmethod
     def format_file_source(self, path: str) -> str:
@@ -146,6 +158,10 @@ class HostKind(ABC):
     @abstractmethod
     def etcdctl_words(self) -> tuple[str, ...]:
         """Return the command line of etcdctl for the member's own endpoint, with a certificate that it accepts."""
+
+    def prepare_etcdctl_script(self) -> str:
+        """Return the commands that have to come before :meth:`etcdctl_words`; they may contain a private key."""
+        return ""
 
     @abstractmethod
     def read_key_pair_script(self, port: MemberPort) -> str:
@@ -227,6 +243,11 @@ class HostKind(ABC):
     @abstractmethod
     def log_location(self) -> str:
         """Where the logs of etcd are: the plural subject of a sentence in messages."""
+
+    @property
+    def join_log_location(self) -> str:
+        """As :attr:`log_location`, for a member that joins its cluster."""
+        return self.log_location
 
     @abstractmethod
     def read_log_script(self, lines: int) -> str:

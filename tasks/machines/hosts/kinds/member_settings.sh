@@ -1,5 +1,5 @@
 # shellcheck shell=sh
-# Reads the settings of a member, and its files with its own rights. Needs the functions etcd_user and etcd_unit_settings
+# Reads the files of a member with its own rights. Needs the functions etcd_user and etcd_unit_settings
 # (see other_setup.sh), and the member's process in $etcd_pid.
 
 # Prints the user of a unit; nothing if there is no such unit. While it runs, that is a number, since the name of a
@@ -42,37 +42,3 @@ read_as_member() (
   [ "${user:-0}" = 0 ] || user=$user:$(etcd_groups "$user")
   as_user "${user:-0}" timeout 10 head -c 1048576 -- "$1" </dev/null
 )
-
-# Reads words, one a line: variables, `--flag=value` or `--flag value`. Prints all settings as ETCD_NAME=value. If there
-# is a configuration file, etcd uses nothing else; the arguments, if any, are the root and the working directory that
-# its path is for.
-etcd_settings() {
-  etcd_all=$(awk '
-    /^ETCD_[A-Z0-9_]+=/ { print; next }
-    /^--?[a-z]/ {
-      if (name) print name "=true"
-      at = index($0, "="); name = at ? substr($0, 1, at - 1) : $0
-      sub(/^--?/, "", name); gsub(/-/, "_", name); name = "ETCD_" toupper(name)
-      if (at) { print name "=" substr($0, at + 1); name = "" }
-      next
-    }
-    name { print name "=" $0; name = "" }
-    END { if (name) print name "=true" }')
-  etcd_conf=$(printf '%s\n' "$etcd_all" | sed -n 's/^ETCD_CONFIG_FILE=//p' | tail -n 1)
-  if [ -z "$etcd_conf" ]; then printf '%s\n' "$etcd_all"; return 0; fi
-  case $etcd_conf in /*) ;; *) etcd_conf=${2-}/$etcd_conf ;; esac
-  read_as_member "${1-}$etcd_conf" | awk '
-    { sub(/[ \t]+#.*/, "") }
-    /^[a-z]/ { section = /^peer-transport-security:/ ? "PEER_" : "" }
-    /^ *[a-z-]+: *[^ ]/ {
-      at = index($0, ":"); name = substr($0, 1, at - 1); value = substr($0, at + 1)
-      gsub(/ /, "", name); gsub(/-/, "_", name); gsub(/^ +["\047]?|["\047]? *$/, "", value)
-      print "ETCD_" section toupper(name) "=" value
-    }'
-}
-
-# Prints the settings of the running member.
-etcd_process_settings() {
-  cat "/proc/$etcd_pid/environ" "/proc/$etcd_pid/cmdline" | tr '\000' '\n' |
-    etcd_settings "/proc/$etcd_pid/root" "$(readlink "/proc/$etcd_pid/cwd")"
-}

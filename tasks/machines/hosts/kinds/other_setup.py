@@ -14,6 +14,10 @@ from tasks.base.proxy import UNSET_PROXY_SETTING
 from tasks.errors import Refused
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.hosts.kinds.base import MEMBER_SETTINGS_FUNCTIONS, HostKind, MemberPort
+from tasks.machines.hosts.service_logs import REPORT_FUNCTIONS
+from tasks.machines.hosts.settings import exchange
+from tasks.machines.hosts.settings.client_choice import read_configured_key_pair
+from tasks.machines.hosts.settings.sources import SOURCE_FUNCTIONS
 from tasks.machines.ssh.scripts import DURABLE_FUNCTIONS, FileWrite, load_script, shell_assignments
 
 _FUNCTIONS = load_script(__file__, "other_setup.sh")
@@ -40,6 +44,15 @@ class OtherSetupHost(HostKind):
     reads_state_file = False
     guarantees_metrics_port = False
 
+    @property
+    def _join_unit(self) -> str:
+        return f"etcd-flows-join-{self.host.client_port}" if self.host.paths.prefix else "etcd-flows-join"
+
+    @property
+    def join_log_location(self) -> str:
+        """It runs in a temporary unit first."""
+        return f"`journalctl -u {self._join_unit}`, {self.log_location}"
+
     def prelude_script(self) -> str:
         """The functions of ``other_setup.sh``, and those that it needs from the kind."""
         host = self.host
@@ -49,21 +62,43 @@ class OtherSetupHost(HostKind):
             etcd_bin=host.paths.install_dir,
             etcd_port=str(host.client_port),
             etcd_runs=host.existing,
-            etcd_member=host.name,
-            etcd_peer_url=host.peer_url,
-            etcd_join_unit=f"etcd-flows-join-{host.client_port}" if host.paths.prefix else "etcd-flows-join",
+            etcd_peer_port=str(host.peer_port),
+            etcd_join_unit=self._join_unit,
             etcd_unset_proxy=UNSET_PROXY_SETTING,
             etcd_data_functions=DURABLE_FUNCTIONS + _DATA_FUNCTIONS,
         )
-        return values + _DATA_FUNCTIONS + MEMBER_SETTINGS_FUNCTIONS + _FUNCTIONS + self._functions_script()
+        functions = _DATA_FUNCTIONS + MEMBER_SETTINGS_FUNCTIONS + SOURCE_FUNCTIONS + _FUNCTIONS
+        return values + exchange.known_settings_script(host) + functions + self._functions_script()
 
     @abstractmethod
     def _functions_script(self) -> str:
         """Define the shell functions that are listed at the top of ``other_setup.sh``."""
 
-    def find_member_script(self) -> str:
-        """Find the process that serves the host's client port, and its settings."""
-        return "etcd_find\n"
+    def require_settings_script(self, *, with_next_start: bool = False) -> str:
+        """Find the member's process, and have the worker read its settings if they have changed."""
+        return f"require_settings running{' next' if with_next_start else ''}\n"
+
+    def read_required_settings(self, code: int, stdout: bytes) -> bool:
+        """See :mod:`tasks.machines.hosts.settings.exchange`."""
+        return exchange.read_required_settings(self.host, code, stdout)
+
+    def status_script(self) -> str:
+        """The status of the other tool's service, or of the temporary unit of a member that joins."""
+        return f"print_member_status $(\n{self._service_status_script()})\n"
+
+    @abstractmethod
+    def _service_status_script(self) -> str:
+        """As :meth:`status_script`, for the other tool's service."""
+
+    def report_failure_script(self) -> str:
+        """Report on the temporary unit of a member that joins, and otherwise on the other tool's service."""
+        report_join = 'unit_report "$etcd_join_unit" "$(stat -c %Y -- "/run/$etcd_join_unit.env")"'
+        report_service = self._report_service_failure_script()
+        return f"if etcd_is_joining; then\n{REPORT_FUNCTIONS}{report_join}\nelse\n{report_service}\nfi"
+
+    @abstractmethod
+    def _report_service_failure_script(self) -> str:
+        """As :meth:`report_failure_script`, for the other tool's service."""
 
     def format_file_source(self, path: str) -> str:
         """A certificate is where the member's settings say, and is read with the member's rights."""
@@ -80,13 +115,18 @@ class OtherSetupHost(HostKind):
         return facts.service.environ or {}
 
     def etcdctl_words(self) -> tuple[str, ...]:
-        """A shell function that finds an etcdctl, and gives it the member's own certificate."""
+        """A shell function that finds an etcdctl, and gives it a certificate that the member accepts."""
         return "member_etcdctl", f"--endpoints={self.host.client_url}"
+
+    def prepare_etcdctl_script(self) -> str:
+        """Require the settings, and offer the cluster file's client certificate."""
+        pair, ca = read_configured_key_pair(self.host)
+        return shell_assignments(etcd_configured_pair=pair, etcd_configured_ca=ca) + self.require_settings_script()
 
     def read_key_pair_script(self, port: MemberPort) -> str:
         """The one with which the member itself is a client of that port."""
         prefix = "ETCD" if port == "client" else "ETCD_PEER"
-        return f"etcd_find; read_etcd_key_pair {prefix}"
+        return f"{self.require_settings_script()}read_etcd_key_pair {prefix}"
 
     def choose_adopted_data_dir(self, data_dir: str, timeline_dir: str) -> str:
         """Data directly in the cluster file's directory gets that of its timeline, since a link will replace it."""

@@ -1,7 +1,7 @@
 # shellcheck shell=sh
 # Functions for hosts where another tool has set up etcd. Its unit or manifest is never changed, so etcd always uses
 # "$etcd_base/member". That becomes a link to the data of the current timeline, and is replaced only while etcd is
-# stopped. other_setup.py sets the variables, and puts member_settings.sh first.
+# stopped. other_setup.py sets the variables, and puts member_settings.sh and ../settings/sources.sh first.
 #
 # The file of each kind, such as static_pod.sh, defines these functions:
 #   etcd_user            prints the user that etcd runs as; nothing if there is no such member
@@ -9,9 +9,12 @@
 #   etcd_is_started_by_setup  whether the other tool's setup has started a process as the member
 #   etcd_layers          prints the host's directories that are the root of the running member, separated by colons
 #   etcd_given_version   prints what `etcd --version` would at the next start
-#   etcd_given           prints the settings of the next start
+#   print_start_sources  prints the unit or the manifest, as ../settings/sources.sh does
 : "${etcd_base?}" "${etcd_state?}" "${etcd_bin?}" "${etcd_port?}" "${etcd_runs?}" "${etcd_data_functions?}"
-: "${etcd_member?}" "${etcd_peer_url?}" "${etcd_join_unit?}"
+: "${etcd_peer_port?}" "${etcd_join_unit?}"
+# What the worker has read; see ../settings/exchange.py.
+: "${etcd_checksums?}" "${etcd_running_paths?}" "${etcd_next_paths?}" "${etcd_running_settings?}" "${etcd_next_settings?}"
+: "${etcd_uses_configured?}" "${etcd_login_doubt?}" "${etcd_has_own_tls?}" "${etcd_join_variables?}" "${etcd_join_config?}"
 
 # Replaces the function of privileges.sh. If etcd runs as root, its files are root's, whoever owns their directory; that
 # user can already make etcd write anywhere.
@@ -32,20 +35,73 @@ etcd_is_member() {
   etcd_is_started_by_setup "$1" || is_in_unit "$1" "$etcd_join_unit"
 }
 
-# Finds the member, which serves the host's client port: etcd_pid (0 if none runs) and etcd_used, its settings.
+# Whether a process listens, but on neither port of the member: a host may have members of several clusters. etcd opens
+# its peer port first, and closes it last.
+listens_elsewhere() {
+  { find "/proc/$1/fd" -lname 'socket:*' -printf '%l\n'; cat /proc/net/tcp /proc/net/tcp6 || :; } |
+    awk -v ports="$(printf ':(%04X|%04X)$' "$etcd_port" "$etcd_peer_port")" '
+      /^socket:/ { gsub(/[^0-9]/, ""); sockets[$0] = 1 }
+      $4 == "0A" && ($10 in sockets) { listens = 1; if ($2 ~ ports) is_member = 1 }  # 0A: LISTEN (proc_pid_net(5))
+      END { exit !listens || is_member }'
+}
+
+# Sets etcd_pid to the process of the member; 0 if none runs.
 etcd_find() {
   for etcd_comm in /proc/[0-9]*/comm; do
     read -r etcd_name <"$etcd_comm" && [ "$etcd_name" = etcd ] || continue
     etcd_pid=${etcd_comm%/comm} etcd_pid=${etcd_pid#/proc/}
     [ "/proc/$etcd_pid/ns/net" -ef /proc/self/ns/net ] || continue
-    etcd_is_member "$etcd_pid" || continue
-    etcd_used=$(etcd_process_settings)
-    ! printf '%s\n' "$etcd_used" | grep -qE "_CLIENT_URLS=.*:$etcd_port(,|\$)" || return 0
+    if etcd_is_member "$etcd_pid" && ! listens_elsewhere "$etcd_pid"; then return 0; fi
   done 2>/dev/null
-  etcd_pid=0 etcd_used=
+  etcd_pid=0
 }
 
-etcd_setting() { printf '%s\n' "$etcd_used" | sed -n "s/^$1=//p" | tail -n 1; }
+# Argument: running, next or state. Prints the sources of that part of the settings, with the files that the worker wants.
+print_sources() {
+  echo "$1"
+  case $1 in
+    running)
+      [ "$etcd_pid" != 0 ] || return 0
+      print_process_sources "$etcd_pid"
+      printf '%s\n' "$etcd_running_paths" | while IFS= read -r etcd_name; do
+        [ -z "$etcd_name" ] || read_as_member "/proc/$etcd_pid/root$etcd_name" | print_source process_file "$etcd_name"
+      done ;;
+    next)
+      print_start_sources
+      printf '%s\n' "$etcd_next_paths" | while IFS= read -r etcd_name && IFS= read -r etcd_path; do
+        read_as_member "$etcd_path" | print_source next_file "$etcd_name"
+      done ;;
+    state) print_source state_file '' <"$etcd_state" ;;
+  esac
+} 2>/dev/null
+
+# Arguments: parts, as for print_sources. Finds the member, and sets etcd_sources. Ends the script unless the worker has
+# read exactly these sources: it then reads them, and sends the script again. So call it outside of subshells, and only
+# after commands that can be repeated.
+require_settings() {
+  etcd_find
+  etcd_sources=
+  for etcd_part; do
+    etcd_text=$(print_sources "$etcd_part")
+    etcd_sources="$etcd_sources$etcd_text
+"
+    [ -z "${etcd_accepts_last_reading-}" ] || continue
+    case " $etcd_checksums " in *" $(compute_checksum "$etcd_text") "*) continue ;; esac
+    printf '\n==sources of settings==\n'
+    case $* in *state*) set -- running next state ;; *) set -- running next ;; esac
+    for etcd_key; do
+      etcd_text=$(print_sources "$etcd_key")
+      printf '%s\nchecksum\t%s\n' "$etcd_text" "$(compute_checksum "$etcd_text")"
+    done
+    exit 96
+  done
+}
+
+compute_checksum() { etcd_text=$(printf %s "$1" | sha256sum) && echo "${etcd_text%% *}"; }
+
+# After require_settings: print the absolute path in a setting of the running member, or of its next start.
+etcd_setting() { [ "$etcd_pid" = 0 ] || printf '%s\n' "$etcd_running_settings" | sed -n "s/^$1=//p"; }
+etcd_next_setting() { printf '%s\n' "$etcd_next_settings" | sed -n "s/^$1=//p"; }
 
 # Prints the host's path of a program that is next to the running etcd; fails if there is none that only root can change.
 etcd_program() (
@@ -73,11 +129,7 @@ etcd_version() {
 # A file that a setting of the running etcd names; otherwise the second argument. Read it with read_as_member.
 etcd_file() {
   etcd_name=$(etcd_setting "$1")
-  case $etcd_name in
-    '') printf '%s\n' "${2-}" ;;
-    /*) printf '%s\n' "/proc/$etcd_pid/root$etcd_name" ;;
-    *) printf '%s\n' "/proc/$etcd_pid/root$(readlink "/proc/$etcd_pid/cwd")/$etcd_name" ;;
-  esac
+  if [ -n "$etcd_name" ]; then printf '%s\n' "/proc/$etcd_pid/root$etcd_name"; else printf '%s\n' "${2-}"; fi
 }
 
 # Prints the files that these settings name, if they are set.
@@ -94,9 +146,9 @@ read_etcd_key_pair() {
   read_etcd_files "$1_CERT_FILE" "$1_KEY_FILE"
 }
 
-# etcdctl with the certificate that the running member itself uses as a client. It gets copies, which have no name, and
-# are never on a disk. It also trusts the server's certificate as such: the CA is for clients, and there may be none.
-# The first argument is --endpoints; for http, no certificate is needed.
+# etcdctl for the running member, after require_settings; the first argument is --endpoints. It logs in with the cluster
+# file's certificate ($etcd_configured_pair), or with the one that the member itself uses as a client: see
+# ../settings/client_choice.py. Exit code 126: the member was expected to refuse that, and the request has failed.
 member_etcdctl() (
   etcd_find
   if [ "$etcd_pid" = 0 ]; then echo "etcd is not running" >&2; return 1; fi
@@ -106,30 +158,80 @@ member_etcdctl() (
     return 127
   }
   case $1 in --endpoints=http://*) run_trusted "$etcd_ctl" "$@"; return ;; esac
+  if [ -z "$etcd_uses_configured" ] || [ -z "${etcd_configured_pair-}" ]; then
+    code=0
+    call_with_key_pair '' "$@" || code=$?
+    if [ "$code" != 0 ] && [ -n "$etcd_login_doubt" ]; then echo "==refused== $etcd_login_doubt" >&2; return 126; fi
+    return "$code"
+  fi
+  code=0
+  { errors=$(call_with_key_pair "$etcd_configured_pair" "$@" 2>&1 >&7) || code=$?; } 7>&1
+  # Without a password, the name in a certificate is etcd's user, and the member's own may be the one with the rights.
+  case $code,${etcd_login_user-},$errors in
+    [!0]*,,*": permission denied"* | [!0]*,,*": user name not found"* | [!0]*,,*": user not found"*)
+      [ -z "${etcd_accepts_own_pair?}" ] || ! call_with_key_pair '' "$@" 2>/dev/null || return 0 ;;
+  esac
+  [ -z "$errors" ] || printf '%s\n' "$errors" >&2
+  return "$code"
+)
+
+# Arguments: a certificate with its key, or nothing for the member's own; those of etcdctl. That gets copies, which have no
+# name, and are never on a disk. It also trusts the server's certificate as such: the CA is for clients, and there may be
+# none. One that etcd has made for itself proves nothing, and may not have the address.
+call_with_key_pair() (
+  pair=$1
+  shift
   copies=$(mktemp -d /dev/shm/etcd-flows-XXXXXXXXXX) || return
   exec 4>"$copies/ca" 5>"$copies/pair"
   rm -r -- "$copies"
-  read_etcd_files ETCD_TRUSTED_CA_FILE ETCD_CERT_FILE >&4 4>&- 5>&- || return 126
-  read_etcd_key_pair ETCD >&5 4>&- 5>&- || return 126
-  run_trusted "$etcd_ctl" --cacert=/proc/self/fd/4 --cert=/proc/self/fd/5 --key=/proc/self/fd/5 "$@"
+  read_etcd_files ETCD_TRUSTED_CA_FILE ETCD_CERT_FILE >&4 4>&- 5>&- || [ -n "$pair" ] || return 126
+  if [ -n "$pair" ]; then
+    printf '%s\n' "${etcd_configured_ca-}" >&4
+    printf '%s\n' "$pair" >&5
+  else
+    read_etcd_key_pair ETCD >&5 4>&- 5>&- || return 126
+  fi
+  [ ! -s /proc/self/fd/4 ] || set -- --cacert=/proc/self/fd/4 "$@"
+  [ ! -s /proc/self/fd/5 ] || set -- --cert=/proc/self/fd/5 --key=/proc/self/fd/5 "$@"
+  [ -z "$etcd_has_own_tls" ] || set -- --insecure-skip-tls-verify --insecure-transport=false "$@"
+  run_trusted "$etcd_ctl" "$@"
 )
 
 # A member that joins needs other settings than its unit or manifest has, until it has data. So a program of our own
-# joins with them, and copies the data; then the member is restarted as usual.
+# joins with them, and copies the data; then the member is restarted as usual. If it ends, its unit stays, to say why.
 etcd_join() {
+  require_settings next state
   systemctl reset-failed "$etcd_runs" 2>/dev/null || :  # or the member would count as failed
-  etcd_given >"${etcd_state%/*}/join.env"
-  grep ^ETCD_ "$etcd_state" >>"${etcd_state%/*}/join.env"
-  # etcd looks for itself in the state file's list of members, which has what the cluster file says.
-  printf 'ETCD_NAME=%s\nETCD_INITIAL_ADVERTISE_PEER_URLS=%s\n' "$etcd_member" "$etcd_peer_url" >>"${etcd_state%/*}/join.env"
-  set -- -p User="$(etcd_user)" -p EnvironmentFile="${etcd_state%/*}/join.env" -p "${etcd_unset_proxy:?}"
+  etcd_path=/run/$etcd_join_unit etcd_user=$(etcd_user)
+  printf %s "$etcd_join_variables" >"$etcd_path.env"
+  set -- "$etcd_bin/etcd"
+  if [ -n "$etcd_join_config" ]; then
+    printf %s "$etcd_join_config" >"$etcd_path.yaml"
+    chown -- "${etcd_user:-0}" "$etcd_path.yaml"
+    set -- "$@" --config-file="$etcd_path.yaml"
+  fi
+  set -- -p User="$etcd_user" -p EnvironmentFile="$etcd_path.env" -p "${etcd_unset_proxy:?}" -p RemainAfterExit=yes "$@"
   etcd_unit_settings Group SupplementaryGroups WorkingDirectory | {
-    while IFS= read -r etcd_name; do set -- "$@" -p "$etcd_name"; done
-    systemd-run -q --collect --unit="$etcd_join_unit" "$@" "$etcd_bin/etcd"
+    while IFS= read -r etcd_name; do set -- -p "$etcd_name" "$@"; done
+    systemd-run -q --unit="$etcd_join_unit" "$@"
   }
 }
 
-etcd_end_join() { systemctl stop "$etcd_join_unit" 2>/dev/null || :; }
+etcd_end_join() {
+  systemctl stop "$etcd_join_unit" 2>/dev/null || :
+  systemctl reset-failed "$etcd_join_unit" 2>/dev/null || :
+  rm -f -- "/run/$etcd_join_unit.env" "/run/$etcd_join_unit.yaml" "${etcd_state%/*}/join.env"
+}
+
+# Whether the member was last started to join.
+etcd_is_joining() { [ -e "/run/$etcd_join_unit.env" ]; }
+
+# Arguments: the status of the other tool's service (state, process, restarts). Prints it, or that of a member that joins.
+print_member_status() {
+  if [ "$2" != 0 ] || ! etcd_is_joining; then echo "$*"; return 0; fi
+  etcd_main=$(systemctl show -p MainPID --value -- "$etcd_join_unit")
+  if [ "${etcd_main:-0}" = 0 ]; then echo "failed 0 0"; else echo "active $etcd_main 0"; fi
+}
 
 # Before each start: checks what the unit of our own clusters checks, too, and links the data that the state file names.
 # Sets etcd_joins if the member has to join first.
@@ -152,6 +254,7 @@ etcd_place() {
     etcd_join
     return 0
   fi
+  ! etcd_is_joining || etcd_end_join
   etcd_in_data_dir mark_data_used
   etcd_in_data_dir link_data
 }

@@ -12,7 +12,7 @@ from tasks.machines.ssh.scripts import load_script
 _FUNCTIONS = load_script(__file__, "other_unit.sh")
 
 
-class OtherUnitHost(SystemdHost, OtherSetupHost):
+class OtherUnitHost(OtherSetupHost, SystemdHost):
     """A host with the systemd unit of another tool."""
 
     required_programs = (*SystemdHost.required_programs, "systemd-run")
@@ -26,8 +26,12 @@ class OtherUnitHost(SystemdHost, OtherSetupHost):
         return UNIT_SETTINGS_FUNCTIONS + _FUNCTIONS
 
     def report_service_script(self) -> str:
-        """Also report where its next start would keep the data: the other tool may have changed that."""
-        return f"{super().report_service_script()}\nreport_next_data_dir"
+        """Also report its settings: the other tool may have changed them."""
+        return f"{super().report_service_script()}\nreport_other_settings"
+
+    def ready_test_script(self) -> str:
+        """A unit that starts etcd through a script may be active before there is a member."""
+        return f'{super().ready_test_script()} && etcd_find && [ "$etcd_pid" != 0 ]'
 
     def report_next_start_script(self, facts: HostFacts) -> str:
         """All files of the unit count."""
@@ -36,6 +40,12 @@ class OtherUnitHost(SystemdHost, OtherSetupHost):
     def _shows_removal(self, exit_status: str) -> bool:
         """No status shows that: the unit may run a wrapper, which also exits when etcd is stopped."""
         return False
+
+    def _service_status_script(self) -> str:
+        return SystemdHost.status_script(self)
+
+    def _report_service_failure_script(self) -> str:
+        return SystemdHost.report_failure_script(self)
 
     def _hold_script(self) -> str:
         return self.stop_and_disable_script()

@@ -12,11 +12,4 @@ etcd_given_version() {
   as_user "$(etcd_user)" timeout 10 "$etcd_name" --version
 }
 
-# Reports the data directory of the unit's next start, with the functions of ../observe.sh; nothing if it is unknown.
-report_next_data_dir() {
-  has_plain_command || return 0
-  dir=$(etcd_given 2>/dev/null | sed -n 's/^ETCD_DATA_DIR=//p' | tail -n 1)
-  # shellcheck disable=SC2154 # set in other_setup.sh
-  if [ "$dir" -ef "$etcd_base" ]; then dir=$etcd_base; fi
-  case $dir in /*) blob service_next_data_dir "$dir" ;; esac
-}
+print_start_sources() { print_unit_sources "$etcd_runs"; }

@@ -30,10 +30,6 @@ class OwnSetupHost(HostKind):
         """Nothing: the cluster file says where everything is."""
         return ""
 
-    def find_member_script(self) -> str:
-        """Nothing: the manager knows the process."""
-        return ""
-
     def format_file_source(self, path: str) -> str:
         """Every file is at its own path."""
         return shlex.quote(path)

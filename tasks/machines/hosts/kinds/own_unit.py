@@ -49,6 +49,10 @@ class OwnUnitHost(SystemdHost, OwnSetupHost):
         """Report the version of the installed program, and whether the unit's user may execute it."""
         return f"report_etcd {shlex.join([program, user])}"
 
+    def report_service_script(self) -> str:
+        """Also report where its next start gets its settings: someone may have added some."""
+        return f"{super().report_service_script()}\nprint_unit_sources {self.unit}"
+
     def report_next_start_script(self, facts: HostFacts) -> str:
         """Our own unit file is left out: it is compared with the cluster file, and may be written without a restart."""
         find_member = 'etcd_pid=$(systemctl show -p MainPID --value -- "$etcd_runs")\n'

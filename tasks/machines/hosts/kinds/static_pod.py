@@ -47,7 +47,7 @@ class StaticPodHost(OtherSetupHost):
 
     def report_service_script(self) -> str:
         """The state of the pod, and the manifests of etcd and Kubernetes."""
-        return f"{REPORT_FUNCTIONS}report_pod\nreport_manifests"
+        return f"{REPORT_FUNCTIONS}report_pod\nreport_manifests\nreport_other_settings"
 
     def report_next_start_script(self, facts: HostFacts) -> str:
         """The kubelet restarts a pod whose manifest has changed, so the next start has the same settings.
@@ -81,7 +81,7 @@ class StaticPodHost(OtherSetupHost):
             rejects_data=has_rejected_data(report),
         )
 
-    def status_script(self) -> str:
+    def _service_status_script(self) -> str:
         """Derive the state from the manifest and the process; restarts are not counted."""
         return "pod_status\n"
 
@@ -118,6 +118,6 @@ class StaticPodHost(OtherSetupHost):
         """Print the newest lines of each log that the kubelet has kept of etcd's containers, and its own error."""
         return f"pod_log {lines}\nmanifest_complaint\n"
 
-    def report_failure_script(self) -> str:
+    def _report_service_failure_script(self) -> str:
         """Print the problems at the end of the log."""
         return f"{REPORT_FUNCTIONS}pod_report"

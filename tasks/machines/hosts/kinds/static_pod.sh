@@ -120,7 +120,6 @@ report_pod() {
   # As for a unit: a pod in a crash loop is reported as between two rounds.
   case $states in active*) ! ends_soon "${etcd_pid?}" || states='activating 0 0' ;; esac
   blob service_pod "$states"
-  report_force_new_cluster "$(etcd_manifest)"
   case $states in
     active*) report_process "${etcd_pid?}" ;;
     activating*) blob service_failure "$(pod_report)" ;;
@@ -141,11 +140,7 @@ report_manifests() {
 
 # --- What other_setup.sh needs
 
-etcd_user() {
-  [ -e "$(etcd_manifest)" ] || return 0
-  etcd_name=$(sed -n 's/^ *runAsUser: *\([0-9]*\) *$/\1/p' "$(etcd_manifest)" | tail -n 1)
-  echo "${etcd_name:-0}"
-}
+etcd_user() { [ ! -e "$(etcd_manifest)" ] || printf '%s\n' "${etcd_pod_user?}"; }
 
 etcd_unit_settings() { :; }
 
@@ -159,13 +154,12 @@ etcd_layers() {
   [ "/proc/$etcd_pid/ns/user" -ef /proc/self/ns/user ]
 }
 
-etcd_given_version() {
-  sed -n 's/^ *image: .*:v*\([0-9]*\.[0-9]*\.[0-9]*\).*/etcd Version: \1/p' "$(etcd_manifest)"
-}
+etcd_given_version() { [ -z "${etcd_pod_version?}" ] || echo "etcd Version: $etcd_pod_version"; }
 
-etcd_given() {
-  sed -nE "s/^ *- *[\"']?(--[^\"']*[^\"' ])[\"']? *\$/\1/p" "$(etcd_manifest)" | etcd_settings
-  return 0
+print_start_sources() {
+  etcd_name=$(etcd_manifest)
+  # shellcheck disable=SC2094 # it is only read
+  [ ! -f "$etcd_name" ] || print_source pod_manifest "$etcd_name" <"$etcd_name"
 }
 
 # --- The other pods of Kubernetes' control plane

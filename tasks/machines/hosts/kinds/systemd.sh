@@ -59,9 +59,6 @@ report_systemd() {
 UnitFileState=disabled" ;; esac
   blob service_systemd "$states"
   [ "${pid:-0}" = 0 ] || report_process "$pid"
-  # shellcheck disable=SC2046 # paths, separated by spaces; systemd may not have read a drop-in yet
-  report_force_new_cluster "/etc/systemd/system/$1.d"/*.conf \
-    $(printf '%s\n' "$states" | sed -nE 's/^(FragmentPath|DropInPaths|EnvironmentFiles)=([^(]*).*/\2/p')
   case $states in
     *LoadState=not-found* | *ActiveState=active* | *LoadState=loaded*ActiveState=inactive*) ;;
     *) blob service_failure "$(unit_report "$1")" ;;

@@ -1,0 +1,100 @@
+"""Chooses the certificate with which we log in on the host of another tool's member.
+
+A member's own certificate is always there, and renewed with the others; but it may be only a server's, or from another
+CA than that of the clients. The cluster file's ``client_certificate`` is made for this, but may be outdated.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+
+from tasks.base.config.cluster import Host
+from tasks.machines.hosts.settings.reader import StartSettings, is_setting_true
+lazy from tasks.machines.pki.certificates import certificate_usages, is_chain_trusted, parse_pem_certificates
+
+#: What to do if a member accepts no certificate that we have.
+CLIENT_CERTIFICATE_REMEDY = (
+    "set `client_certificate` in the cluster file to the files with which `etcdctl endpoint health` works; "
+    "etcd needs no restart"
+)
+
+
+@dataclass(frozen=True)
+class ClientChoice:
+    """How to log in.
+
+    Args:
+        uses_configured: Whether ``client_certificate`` is used, instead of the member's own.
+        accepts_own: Whether the member is expected to accept its own certificate.
+        doubt: Why the member is expected to refuse us; empty if it is not.
+    """
+
+    uses_configured: bool = False
+    accepts_own: bool = False
+    doubt: str = ""
+
+
+def list_certificate_paths(settings: StartSettings) -> tuple[str, str]:
+    """Return the paths of the member's CA for clients, and of its own certificate as a client; empty if not set."""
+    own = settings.get_path("ETCD_CLIENT_CERT_FILE") or settings.get_path("ETCD_CERT_FILE")
+    return settings.get_path("ETCD_TRUSTED_CA_FILE"), own
+
+
+def read_configured_certificate(host: Host) -> bytes:
+    """Return the cluster file's client certificate in PEM; empty if there is none that is valid now."""
+    files = host.client_certificate
+    pem = _read_file(files.cert) if files and files.key and _read_file(files.key) else b""
+    try:
+        expiry = min(certificate.not_valid_after_utc for certificate in parse_pem_certificates(pem)) if pem else None
+    except ValueError:
+        return b""
+    return pem if expiry and expiry > datetime.now(UTC) else b""
+
+
+def read_configured_key_pair(host: Host) -> tuple[str, str]:
+    """Return that certificate with its key, and the CA of the servers, in PEM; empty if there is none."""
+    files, certificate = host.client_certificate, read_configured_certificate(host)
+    if files is None or not certificate:
+        return "", ""
+    pair, ca = b"\n".join((certificate, _read_file(files.key))), _read_file(files.ca)
+    return pair.decode(errors="replace").replace("\0", ""), ca.decode(errors="replace").replace("\0", "")
+
+
+def _read_file(path: Path | None) -> bytes:
+    try:
+        return path.read_bytes() if path else b""
+    except OSError:
+        return b""
+
+
+def choose_client_certificate(settings: StartSettings, files: Mapping[str, bytes], configured: bytes) -> ClientChoice:
+    """Choose the configured certificate if the member accepts it, otherwise its own. Pure.
+
+    Args:
+        files: The contents of :func:`list_certificate_paths`; empty for those that can't be read.
+        configured: From :func:`read_configured_certificate`.
+    """
+    ca_path, own_path = list_certificate_paths(settings)
+    ca, own = files.get(ca_path, b""), files.get(own_path, b"")
+    if not ca:
+        # With a CA for clients, etcd requires a certificate even without client-cert-auth.
+        may_ask = ca_path or settings.problem or is_setting_true(settings.values.get("ETCD_CLIENT_CERT_AUTH"))
+        return ClientChoice(uses_configured=bool(may_ask and configured))
+    objection = _find_objection(own, ca, ca_path) if own else ""
+    uses_configured = bool(configured) and not _find_objection(configured, ca, ca_path)
+    if uses_configured or not objection:
+        return ClientChoice(uses_configured, accepts_own=not objection)
+    other = _find_objection(configured, ca, ca_path) if configured else "is not set, or not valid"
+    return ClientChoice(doubt=f"the member's own certificate {own_path} {objection}, and client_certificate {other}")
+
+
+def _find_objection(pem: bytes, ca: bytes, ca_path: str) -> str:
+    """Why etcd would refuse a client with this certificate, apart from its dates; empty if it would not."""
+    try:
+        if "client" not in certificate_usages(parse_pem_certificates(pem)[0]):
+            return "is not for clients (clientAuth)"
+        parse_pem_certificates(ca)
+    except ValueError:
+        return ""  # the process still has what it has loaded; damaged files have their own findings
+    return "" if is_chain_trusted(pem, ca) else f"is not from the CA for clients, {ca_path}"

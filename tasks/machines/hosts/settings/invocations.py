@@ -1,0 +1,200 @@
+"""The arguments and variables with which a systemd unit or a static pod would start etcd. Pure."""
+
+import posixpath
+import re
+import shlex
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import islice, takewhile
+from typing import Any
+
+import yaml
+
+from tasks.base.config.yaml_loaders import TextLoader
+from tasks.machines.hosts.env_file import parse_env_file
+from tasks.machines.hosts.settings.reader import Invocation, Word
+
+_ASSIGNMENT = re.compile(r"([A-Za-z_][A-Za-z0-9_]*)=(.*)", re.DOTALL)
+_WHOLE_VARIABLE = re.compile(r"\$([A-Za-z_][A-Za-z0-9_]*)")
+_UNIT_VARIABLE = re.compile(r"\$\$|\$\{([A-Za-z_][A-Za-z0-9_]*)\}")
+_SHELL_VARIABLE = re.compile(r"\$\{?([A-Za-z_][A-Za-z0-9_]*)\}?")
+_POD_VARIABLE = re.compile(r"\$\(([A-Za-z_][A-Za-z0-9_]*)\)")
+_SHELL_OPERATOR = re.compile(r"[0-9]?[;&|<>].*")
+
+
+@dataclass(frozen=True)
+class PlannedStart:
+    """What a unit or a manifest says about the next start.
+
+    Args:
+        shows_command: Whether the arguments of etcd are known; a script may hide them.
+        is_exact: Whether it starts etcd itself, with nothing that only the moment of the start decides.
+        settings_files: The unit's files with variables.
+    """
+
+    invocation: Invocation
+    shows_command: bool
+    is_exact: bool
+    settings_files: tuple[str, ...] = ()
+
+
+@dataclass
+class UnitDefinition:
+    """The settings of a unit that decide how etcd is started; variables in the command are not expanded."""
+
+    command: list[Word] = field(default_factory=list, repr=False)
+    variables: dict[str, Word] = field(default_factory=dict, repr=False)
+    settings_files: list[str] = field(default_factory=list)
+    directory: str = "/"
+
+
+def _split_words(text: str) -> list[str]:
+    try:
+        return shlex.split(text)
+    except ValueError:  # a quote is not closed
+        return text.split()
+
+
+def _parse_assignments(words: Iterable[str], origin: str) -> dict[str, Word]:
+    return {match[1]: Word(match[2], origin) for match in map(_ASSIGNMENT.fullmatch, words) if match}
+
+
+def parse_unit_files(files: Mapping[str, str]) -> UnitDefinition:
+    """Return what systemd would load from a unit's file and its drop-ins, in this order; specifiers stay."""
+    unit = UnitDefinition()
+    for path, text in files.items():
+        for key, value in _list_service_settings(text):
+            match key:
+                case "ExecStart":
+                    unit.command = [Word(word, path) for word in _split_words(value.lstrip("-+!:"))]
+                case "Environment":
+                    unit.variables = unit.variables | _parse_assignments(_split_words(value), path) if value else {}
+                case "EnvironmentFile":
+                    unit.settings_files = [*unit.settings_files, value.removeprefix("-")] if value else []
+                case "WorkingDirectory":
+                    unit.directory = value.removeprefix("-") or "/"
+    return unit
+
+
+def _list_service_settings(text: str) -> Iterator[tuple[str, str]]:
+    """A comment may stand between the parts of a continued line (systemd.syntax(7))."""
+    lines = (line.strip() for line in text.splitlines())
+    section = ""
+    for line in "\n".join(line for line in lines if not line.startswith(("#", ";"))).replace("\\\n", " ").split("\n"):
+        key, _, value = line.partition("=")
+        if line.startswith("["):
+            section = line
+        elif section == "[Service]":
+            yield key.strip(), value.strip()
+
+
+def parse_loaded_unit(properties: str, written: UnitDefinition) -> UnitDefinition:
+    """Return what systemd has loaded.
+
+    Args:
+        properties: Output of ``systemctl show``. It has specifiers replaced, but shows neither where a word of the
+            command ends, nor the file of a setting.
+        written: The result of :func:`parse_unit_files`, which has both.
+    """
+    pairs = [line.partition("=")[::2] for line in properties.splitlines()]
+    values = dict(pairs)
+    fragment = values.get("FragmentPath", "")
+    pieces = values.get("ExecStart", "").partition("argv[]=")[2].partition(" ; ignore_errors=")[0].split(" ")
+    lengths = [word.text.count(" ") + 1 for word in written.command]
+    if sum(lengths) == len(pieces):
+        rest = iter(pieces)
+        command = [
+            Word(" ".join(islice(rest, length)), word.origin)
+            for word, length in zip(written.command, lengths, strict=True)
+        ]
+    else:
+        command = [Word(piece, fragment) for piece in pieces if piece]
+    variables = _parse_assignments(_split_words(values.get("Environment", "")), fragment)
+    for name in variables.keys() & written.variables.keys():
+        variables[name] = variables[name]._replace(origin=written.variables[name].origin)
+    files = [value.partition(" (ignore_errors=")[0] for key, value in pairs if key == "EnvironmentFiles" and value]
+    return UnitDefinition(command, variables, files, values.get("WorkingDirectory", "").lstrip("!-") or "/")
+
+
+def plan_unit_start(unit: UnitDefinition, files: Mapping[str, str]) -> PlannedStart:
+    """Return how a unit starts etcd.
+
+    Args:
+        files: The files with variables, by path. They override the unit's own variables (systemd.exec(5)).
+    """
+    variables = dict(unit.variables)
+    for path in unit.settings_files:
+        variables |= {name: Word(text, path) for name, text in parse_env_file(files.get(path, "")).items()}
+    command = [expanded for word in unit.command for expanded in _expand_unit_word(word, variables)]
+    start = _find_etcd(command, variables, unit.directory)
+    uses_runtime_variables = any("_DIRECTORY" in word.text for word in unit.command)  # such as $STATE_DIRECTORY
+    is_exact = start.is_exact and not uses_runtime_variables and unit.directory.startswith("/")
+    return replace(start, is_exact=is_exact, settings_files=tuple(unit.settings_files))
+
+
+def _expand_unit_word(word: Word, variables: Mapping[str, Word]) -> list[Word]:
+    """``$NAME`` as a word of its own is split, ``${NAME}`` never (systemd.service(5))."""
+    if match := _WHOLE_VARIABLE.fullmatch(word.text):
+        value = variables.get(match[1], Word(""))
+        return [Word(text, value.origin) for text in _split_words(value.text)]
+    text = _UNIT_VARIABLE.sub(lambda found: variables.get(found[1], Word("")).text if found[1] else "$", word.text)
+    return [Word(text, word.origin)]
+
+
+def _find_etcd(command: Sequence[Word], variables: Mapping[str, Word], directory: str) -> PlannedStart:
+    """Find etcd in a command that may start it through a shell, or a program such as ``env`` or ``ionice``."""
+    if command and posixpath.basename(command[0].text) == "etcd":
+        return PlannedStart(Invocation(tuple(command[1:]), variables, directory), shows_command=True, is_exact=True)
+    words = list(_expand_shell_scripts(command, variables))
+    for index, word in enumerate(words):
+        previous = words[index - 1].text if index else ""
+        is_operand = previous == "cd" or previous in ("-u", "-g", "--user", "--name") or "=" in word.text
+        if posixpath.basename(word.text) == "etcd" and not is_operand:
+            arguments = takewhile(lambda argument: not _SHELL_OPERATOR.fullmatch(argument.text), words[index + 1 :])
+            assigned = _parse_assignments((earlier.text for earlier in words[:index]), word.origin)
+            invocation = Invocation(tuple(arguments), {**variables, **assigned}, directory)
+            return PlannedStart(invocation, shows_command=True, is_exact=False)
+    return PlannedStart(Invocation((), variables, directory), shows_command=False, is_exact=False)
+
+
+def _expand_shell_scripts(command: Sequence[Word], variables: Mapping[str, Word]) -> Iterator[Word]:
+    """Replace the argument of ``-c`` with its words."""
+    for previous, word in zip([Word(""), *command], command, strict=False):
+        if re.fullmatch(r"-[a-z]*c[a-z]*", previous.text):
+            script = _SHELL_VARIABLE.sub(lambda found: variables.get(found[1], Word("")).text, word.text)
+            yield from (Word(text, word.origin) for text in _split_words(script.replace("\\\n", " ")))
+        else:
+            yield word
+
+
+@dataclass(frozen=True)
+class PlannedPod:
+    """The first container of a manifest.
+
+    Args:
+        user: The number of the user that it runs as.
+    """
+
+    start: PlannedStart
+    user: int
+
+
+def plan_pod_start(path: str, content: bytes) -> PlannedPod | None:
+    """Return how a static pod starts etcd; None if the manifest is not that of a pod."""
+    try:
+        manifest: Any = next(yaml.load_all(content, TextLoader), {})
+        container = manifest["spec"]["containers"][0]
+        variables = {item["name"]: Word(item["value"], path) for item in container.get("env") or () if "value" in item}
+        # Without a command, the image has one.
+        texts = [*(container.get("command") or ["etcd"]), *(container.get("args") or ())]
+        command = [
+            Word(_POD_VARIABLE.sub(lambda found: variables.get(found[1], Word(found[0])).text, text), path)
+            for text in texts
+        ]
+        users = [(owner.get("securityContext") or {}).get("runAsUser") for owner in (container, manifest["spec"])]
+        if not all(isinstance(word.text, str) for word in variables.values()):
+            return None
+        start = _find_etcd(command, variables, str(container.get("workingDir") or "/"))
+        return PlannedPod(start, int(next(filter(None, users), 0)))
+    except yaml.YAMLError, ValueError, LookupError, TypeError, AttributeError, RecursionError:
+        return None
