@@ -6,6 +6,7 @@ from urllib.parse import urlsplit
 from tasks.base.config.cluster import Host, bracket_ipv6
 from tasks.base.untrusted_input import build_validated, defuse_foreign_text, translate_parse_errors
 from tasks.errors import InputError
+from tasks.machines.etcd.members import select_dialable_urls
 from tasks.machines.hosts.fact_lines import FactLines
 from tasks.machines.hosts.facts import EtcdEnvironment
 from tasks.machines.hosts.gather import read_static_pods
@@ -138,6 +139,16 @@ def _assume_static_pod(host: Host) -> Host:
     return replace(host, existing=KUBEADM_MANIFEST_PATH, service="static-pod")
 
 
+def _with_dialable_client_url(etcd: DiscoveredEtcd, host: Host) -> DiscoveredEtcd:
+    """A member that advertises 0.0.0.0 is reached where its peers reach it, or where we reach its host."""
+    if select_dialable_urls([etcd.client_url], ()):
+        return etcd
+    addresses = (urlsplit(etcd.peer_url).hostname or "", host.address)
+    local_url = f"{urlsplit(etcd.client_url).scheme}://localhost:{urlsplit(etcd.client_url).port}"
+    url, *_ = *select_dialable_urls([etcd.client_url], addresses), local_url
+    return replace(etcd, settings=etcd.settings | {"ETCD_ADVERTISE_CLIENT_URLS": url})
+
+
 def discover_etcd(host: Host) -> DiscoveredEtcd | None:
     """The etcd that serves a host's client port; None if there is none, or if etcd-flows has set it up.
 
@@ -148,6 +159,7 @@ def discover_etcd(host: Host) -> DiscoveredEtcd | None:
         output = shell.run(_FIND_ETCD_SCRIPT + _DISCOVER_SCRIPT, what="looking for etcd").text
         with translate_parse_errors(host.name):
             etcd = parse_discovered_etcd(output)
+        etcd = etcd and _with_dialable_client_url(etcd, host)
         if etcd is None or etcd.manager != KUBEADM_MANIFEST_PATH:
             return etcd
         pod = find_pod_by_manifest(read_static_pods(shell), etcd.manifest)

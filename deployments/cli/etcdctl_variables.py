@@ -201,7 +201,7 @@ def _resolve(url: str) -> set[object]:
 
 def _find_responding_url(member: MemberListEntry, known_endpoint: MemberEndpoint) -> str | None:
     """One of a member's client URLs at which it responds; only with the same scheme, so that TLS is never left out."""
-    for advertised_url in member.client_urls:
+    for advertised_url in member.dialable_client_urls:
         with suppress(EtcdFlowsError, InvalidConfigValue):
             url = validate_endpoint_url(advertised_url)
             if urlsplit(url).scheme != urlsplit(known_endpoint.client_url).scheme:

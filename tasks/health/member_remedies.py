@@ -69,7 +69,9 @@ def add_to_cluster(cluster: Cluster, name: str) -> Wording:
 def add_to_cluster_file(cluster: Cluster, entry: MemberListEntry) -> str:
     """Return the remedy for an entry of the member list that is not in the cluster file."""
     if cluster.endpoints:
-        return f"`endpoints` in the cluster file must include {next(iter(entry.client_urls), 'its client URL')}"
+        return (
+            f"`endpoints` in the cluster file must include {next(iter(entry.dialable_client_urls), 'its client URL')}"
+        )
     if cluster.is_externally_managed:
         return "add it to `hosts` in the cluster file"
     return "add it to the file, even if you want to remove it from the cluster: remove-member needs it there"

@@ -156,9 +156,18 @@ _HOSTS = (
     ),
     Diagnosis(
         "setup-refused",
-        "Another tool's member does not start: etcd refuses a flag, or the kubelet can't read the manifest.",
+        "Another tool's member does not start: etcd refuses a setting, such as a flag that its version has removed, or "
+        "the kubelet can't read the manifest.",
         "Correct that, and run `bootstrap-cluster`.",
         other_tools.advise_on_refused_setup,
+    ),
+    Diagnosis(
+        "upgrade-refused",
+        "Another tool has installed etcd 3.6 or newer, which refuses the data: it has keys of the v2 API, lists "
+        "promoted members as learners, or is from etcd 3.4.",
+        "Go back to etcd 3.5, and run `bootstrap-cluster`. For v2 keys, `disaster-restore` is the other way: it drops "
+        "them.",
+        other_tools.advise_on_refused_upgrade,
     ),
     Diagnosis(
         "port-taken",

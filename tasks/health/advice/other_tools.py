@@ -5,10 +5,11 @@
 
 import shlex
 from dataclasses import replace
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from tasks.base.config.cluster import Host, is_ip_address
 from tasks.base.next_steps import NextStep, run_step
+from tasks.base.overrides import Override
 from tasks.base.untrusted_input import to_printable_text
 from tasks.data.cluster.state import ClusterState
 from tasks.health.advice.evidence import Evidence
@@ -22,10 +23,12 @@ from tasks.health.advice.steps import (
     remove_member_step,
     start_steps,
 )
+from tasks.machines.hosts.service_logs import UpgradeObstacle, find_upgrade_obstacle
 from tasks.machines.install.static_pod_checks import other_manifest_errors
 from tasks.machines.install.unmanaged import refused_setup_errors
 from tasks.machines.pki.certificates import certificate_sans
 from tasks.machines.pki.renewal import read_host_certificates
+from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS, minor_version_of
 
 _ETCDADM_PKI = "/etc/etcd/pki"
 _KUBESPRAY_PKI = "/etc/ssl/etcd/ssl"
@@ -160,6 +163,50 @@ def advise_on_refused_setup(evidence: Evidence) -> Advice | None:
     steps = [step for name, error in errors.items() for step in remedy_steps(error.remedy, [name])]
     headline = f"etcd can't start on {join_names(errors)} with the settings in {state.cluster.etcd.existing}."
     return Advice(headline, (*steps, *start_steps(evidence)), tuple(errors))
+
+
+class _ObstacleTexts(NamedTuple):
+    cause: str
+    preparation: str  # what to do while etcd 3.5 runs again
+
+
+_OBSTACLE_TEXTS: dict[UpgradeObstacle, _ObstacleTexts] = {
+    "v2-keys": _ObstacleTexts(
+        "has keys of the old v2 API",
+        "delete those keys (with --enable-v2), until `etcdutl check v2store` passes",
+    ),
+    "former-learners": _ObstacleTexts(
+        "lists members as learners, as etcd before 3.5.20 did even after their promotion",
+        "restart each member with it, which corrects that list",
+    ),
+    "old-storage": _ObstacleTexts("is in the format of etcd 3.4", "restart each member with it, and write a key"),
+}
+
+
+def advise_on_refused_upgrade(evidence: Evidence) -> Advice | None:
+    """Advise on members whose package has brought an etcd that refuses their data. They have not changed it."""
+    state = evidence.state
+    obstacles = {
+        name: obstacle
+        for name, facts in state.facts.items()
+        if state.cluster.is_externally_managed and not facts.service.running
+        if minor_version_of(facts.etcd_version or "") != "3.5"  # the error is from before it was installed again
+        if (obstacle := find_upgrade_obstacle(facts.service.failure))
+    }
+    if not obstacles:
+        return None
+    names, obstacle = tuple(obstacles), next(iter(obstacles.values()))
+    texts = _OBSTACLE_TEXTS[obstacle]
+    text = (
+        f"On {join_names(names)}, go back to etcd {NEWEST_ETCD_VERSIONS['3.5']} with the tool that has upgraded it. "
+        f"Before the next upgrade, {texts.preparation}"
+    )
+    headline = f"The new version of etcd does not start on {join_names(names)}, since the data {texts.cause}."
+    advice = Advice(headline, (NextStep("fix", text, members=names), *start_steps(evidence)), names)
+    if state.quorum or obstacle != "v2-keys":  # a member that joins would get them from the others
+        return advice
+    restore = state.restore_command("--accept", Override.FAILED_START)
+    return advice.with_alternatives(run_step("To keep the new version, restore; that drops the v2 keys", restore))
 
 
 def advise_on_other_manifests(evidence: Evidence) -> Advice | None:

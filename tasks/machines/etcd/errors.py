@@ -8,7 +8,15 @@ from tasks.base.config.current_cluster import get_current_cluster
 from tasks.base.config.etcd import OPERATOR_COMMON_NAME, admin_common_names
 from tasks.base.messages import Command, Message, Wording, join_messages
 from tasks.base.next_steps import NextStep
-from tasks.errors import AccessDenied, CommandFailed, CommandTimeout, EtcdFlowsError, HostError, RequestTooLarge
+from tasks.errors import (
+    AccessDenied,
+    CommandFailed,
+    CommandTimeout,
+    EtcdFlowsError,
+    HostError,
+    PkiError,
+    RequestTooLarge,
+)
 lazy from tasks.machines.pki.client import may_be_server_certificate
 
 #: Errors for requests above etcd's limit, and above that of its gRPC server, 512 KiB higher (grpcOverheadBytes). Our
@@ -34,6 +42,10 @@ class DatabaseFull(HostError):
 
 class EtcdctlUnusable(CommandFailed):
     """No request was sent, since etcdctl can't be run on the host. That says nothing about the member."""
+
+
+class TlsUnsupported(PkiError):
+    """gRPC can't use a key or a cipher, although etcdctl can."""
 
 
 class QuorumMissing(CommandFailed):

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 
 from pydantic_core import from_json
 
-from tasks.base.config.cluster import Cluster, Host, MemberEndpoint
+from tasks.base.config.cluster import Cluster, Host, MemberEndpoint, bracket_ipv6, is_loopback_address
 from tasks.base.config.commands import build_member_command
 from tasks.base.messages import Message
 from tasks.base.untrusted_input import (
@@ -24,6 +24,8 @@ from tasks.base.untrusted_input import (
 )
 from tasks.machines.etcd.errors import is_auth_error
 from tasks.machines.hosts.json_records import parse_json_object
+
+_WILDCARDS = ("0.0.0.0", "::")  # noqa: S104 - only compared
 lazy from tasks.machines.hosts.facts import HostFacts
 lazy from tasks.machines.hosts.kinds import get_host_kind
 lazy from tasks.machines.hosts.kinds.own_setup import ETCDCTL_CERT_NAME
@@ -95,6 +97,27 @@ class MemberListEntry:
     peer_urls: tuple[MemberUrl, ...]
     client_urls: tuple[MemberUrl, ...]  # empty until the member has started for the first time
     learner: bool
+
+    @property
+    def dialable_client_urls(self) -> tuple[str, ...]:
+        """Its client URLs as another machine can use them; see :func:`select_dialable_urls`."""
+        return select_dialable_urls(self.client_urls, (urlsplit(url).hostname or "" for url in self.peer_urls))
+
+
+def select_dialable_urls(urls: Iterable[str], other_addresses: Iterable[str]) -> tuple[str, ...]:
+    """Return the URLs that a member advertises. Many advertise 0.0.0.0, which means the machine of whoever dials it.
+
+    Args:
+        other_addresses: The first of these that means one machine replaces that; without one, the URL is left out.
+    """
+    usable = (address for address in other_addresses if address not in _WILDCARDS and not is_loopback_address(address))
+    address, dialable_urls = next(usable, ""), list[str]()
+    for url, parts in ((url, urlsplit(url)) for url in urls):
+        if parts.hostname not in _WILDCARDS:
+            dialable_urls.append(url)
+        elif address:
+            dialable_urls.append(f"{parts.scheme}://{bracket_ipv6(address)}:{parts.port}")
+    return tuple(dialable_urls)
 
 
 @dataclass(frozen=True)

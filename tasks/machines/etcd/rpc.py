@@ -33,7 +33,7 @@ from tasks.errors import (
     PkiError,
     TransientHostError,
 )
-from tasks.machines.etcd.errors import error_from_refusal
+from tasks.machines.etcd.errors import TlsUnsupported, error_from_refusal
 
 _PACKAGE = "etcd3.etcdrpc"
 _PROTO_FILES = ("kv", "auth", "rpc")  # each after those it depends on
@@ -181,7 +181,7 @@ def error_from_grpc_status(
     remedy: Wording
     check_command = Command("check-cluster")
     if unavailable and (tls_failure := _explain_tls_failure(cause)):
-        error_type, remedy = PkiError, tls_failure.remedy
+        error_type, remedy = tls_failure.error_type, tls_failure.remedy
         message = f"{what} on {endpoint} failed: {tls_failure.cause} ({defuse_foreign_text(details)})"
     elif unavailable and "etcdserver" in cause:
         error_type, remedy = TransientHostError, Message("wait for a leader; if none is elected, run: ", check_command)
@@ -204,6 +204,7 @@ class _TlsFailure(NamedTuple):
     pattern: str  # in the details of a status, in lower case
     cause: str
     remedy: str
+    error_type: type[PkiError] = PkiError
 
 
 _TLS_FAILURES = (
@@ -211,6 +212,15 @@ _TLS_FAILURES = (
         "no_common_signature_algorithms",
         "gRPC can't use this type of key",
         "use certificates with an RSA, P-256 or P-384 key, not Ed25519 or P-521",
+        TlsUnsupported,
+    ),
+    # The member has none of the signatures and ciphers that gRPC offers.
+    _TlsFailure(
+        "alert_handshake_failure",
+        "gRPC can't use the member's key (P-521, as --auto-tls makes, or Ed25519), or any of its cipher-suites",
+        "give `init` the hosts, so that backups are taken over SSH; or give etcd a certificate with an RSA, P-256 or "
+        "P-384 key, and allow a cipher with AES-GCM",
+        TlsUnsupported,
     ),
     # With TLS 1.3, the client's handshake ends before the server has checked it; gRPC reports the alert as corruption.
     _TlsFailure(

@@ -5,6 +5,7 @@ program. A program that was never executed has logged nothing; for a masked unit
 """
 
 import re
+from typing import Literal
 
 from pydantic_core import from_json
 
@@ -71,7 +72,19 @@ _NEEDED_VERSION = re.compile(
 
 
 #: What etcd, or the kubelet, logs about settings with which no member starts.
-_REFUSED_SETUP = re.compile(r"flag provided but not defined|invalid value .* for flag|couldn't parse as pod")
+_REFUSED_SETUP = re.compile(
+    r"flag provided but not defined|invalid value .* for flag|failed to verify flags|conflicting environment variable"
+    r"|unexpected TLS cipher suite|couldn't parse as pod"
+)
+_UNKNOWN_FLAG = re.compile(r"flag provided but not defined: -+([a-z0-9-]+)")
+
+#: What etcd 3.6 and 3.7 refuse in the data of 3.5, which still starts with it.
+type UpgradeObstacle = Literal["v2-keys", "former-learners", "old-storage"]
+_UPGRADE_OBSTACLES: dict[UpgradeObstacle, re.Pattern[str]] = {
+    "v2-keys": re.compile(r"disallowed (custom content in v2store|v2 WAL)|non-metadata legacy v2 request"),
+    "former-learners": re.compile(r"too many learner members in cluster"),
+    "old-storage": re.compile(r"cannot detect storage schema version"),
+}
 _UNASSIGNABLE_ADDRESS = re.compile(r"listen tcp \[?([0-9a-f.:]+)]?:\d+: bind: cannot assign requested address")
 
 
@@ -147,6 +160,25 @@ def is_setup_error(reason: str) -> bool:
         reason: Result of :func:`explain_service_failure`.
     """
     return bool(_REFUSED_SETUP.search(reason))
+
+
+def find_unknown_flag(reason: str) -> str:
+    """The flag that etcd does not have, without dashes in front; empty if it has ended for another reason.
+
+    Args:
+        reason: Result of :func:`explain_service_failure`.
+    """
+    match = _UNKNOWN_FLAG.search(reason)
+    return match[1] if match else ""
+
+
+def find_upgrade_obstacle(reason: str) -> UpgradeObstacle | None:
+    """What in its data keeps etcd 3.6 or newer from starting; None if it has ended for another reason.
+
+    Args:
+        reason: Result of :func:`explain_service_failure`.
+    """
+    return next((obstacle for obstacle, pattern in _UPGRADE_OBSTACLES.items() if pattern.search(reason)), None)
 
 
 def is_log_error(reason: str) -> bool:
@@ -260,7 +292,11 @@ def _classify_log_line(line: str) -> tuple[int, str]:
             entry = from_json(line)
         except ValueError:
             return 0, ""
-        parts = (str(entry[key]) for key in _MESSAGE_FIELDS if entry.get(key))
-        return _SEVERITY_BY_LEVEL.get(str(entry.get("level")), 0), ": ".join(parts)
+        variable = str(entry.get("environment-variable", "")).partition("=")[0]  # its value may be a password
+        message = ": ".join(str(part) for part in (*map(entry.get, _MESSAGE_FIELDS), variable) if part)
+        level = (
+            "fatal" if message.startswith("failed to verify flags") else entry.get("level")
+        )  # a warning, and the end
+        return _SEVERITY_BY_LEVEL.get(str(level), 0), message
     severity = next((severity for pattern, severity in _SEVERITY_BY_PATTERN if pattern.search(line)), 0)
     return severity, re.sub(r"^etcd\.service: ", "", line)

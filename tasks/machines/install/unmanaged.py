@@ -19,12 +19,13 @@ from tasks.machines.hosts.adoption_record import PreviousSetup, read_previous_se
 from tasks.machines.hosts.env_file import parse_env_file
 from tasks.machines.hosts.facts import DataDirProcess, HostFacts
 from tasks.machines.hosts.kinds import get_host_kind
-from tasks.machines.hosts.service_logs import is_setup_error
+from tasks.machines.hosts.service_logs import find_unknown_flag, is_setup_error
 from tasks.machines.hosts.settings.reader import is_setting_true
 from tasks.machines.hosts.static_pods import KUBEADM_MANIFEST_PATH
 from tasks.machines.hosts.systemd_units import SYSTEMD_UNIT, format_disable_command, is_service_name
 from tasks.machines.install.identity import has_managed_config, has_managed_etcd, member_identity_error
 from tasks.machines.install.static_pod_checks import static_pod_errors
+from tasks.machines.releases.etcd_versions import find_flag_successor
 from tasks.machines.timelines.host_timelines import get_timeline_in_use
 
 #: Users in a unit file that mean root; a unit without a user runs as root, too.
@@ -280,6 +281,11 @@ def refused_setup_errors(host: Host, facts: HostFacts) -> tuple[Refused, ...]:
     remedy = f"Correct {host.existing} on {host.name}"
     if not host.is_kubeadm_node:
         remedy = f"On {host.name}, correct the settings of {host.existing}, and restart it"
+    flag = find_unknown_flag(facts.service.failure)
+    if successor := find_flag_successor(flag):
+        remedy += f": --{flag} is now {successor}, and etcd 3.7 has no other --experimental flag either"
+    elif successor is not None:
+        remedy += f": delete --{flag}, which was removed with the v2 API"
     return (Refused(f"etcd can't start here: {facts.service.failure}", host=host.name, remedy=remedy),)
 
 

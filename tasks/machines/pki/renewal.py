@@ -12,7 +12,7 @@ has the recorded checksum.
 
 import hashlib
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from urllib.parse import urlsplit
@@ -404,8 +404,15 @@ def missing_sans_by_cert(host: Host, facts: HostFacts) -> dict[str, tuple[str, .
         cert_file = _read_certificate_file(host, facts.file(host_cert_path(host, name)))
         if cert_file is not None and not isinstance(cert_file, Refused):
             names = certificate_sans(cert_file[1][0])
-            missing_sans[name] = tuple(san for san in required_sans(host, name, ()) if san not in names)
+            # Another tool's member need not listen on loopback, and etcd-flows never asks it there.
+            dialed = (host.address if name == "server" else host.peer_address,)
+            required = map(canonical_san, dialed) if host.existing else required_sans(host, name, ())
+            missing_sans[name] = tuple(san for san in required if not _covers(names, san))
     return {name: missing for name, missing in missing_sans.items() if missing}
+
+
+def _covers(names: Collection[str], address: str) -> bool:
+    return address in names or f"*.{address.partition('.')[2]}" in names
 
 
 def host_cert_expiries(host: Host, facts: HostFacts) -> dict[str, datetime | None]:

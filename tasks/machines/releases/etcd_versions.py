@@ -95,6 +95,31 @@ _UPGRADE_RESTRICTIONS: tuple[tuple[VersionRange, str], ...] = (
 _PANICS_ON_OLD_ENTRIES = VersionRange((3, 7, 0), (3, 7, 4))
 
 
+#: The flags that etcd 3.7 has only as feature gates (server/features of 3.6), without ``experimental-``.
+_FEATURE_GATES = {
+    "initial-corrupt-check": "InitialCorruptCheck",
+    "compact-hash-check-enabled": "CompactHashCheck",
+    "stop-grpc-service-on-defrag": "StopGRPCServiceOnDefrag",
+    "txn-mode-write-with-shared-buffer": "TxnModeWriteWithSharedBuffer",
+    "enable-lease-checkpoint": "LeaseCheckpoint",
+    "enable-lease-checkpoint-persist": "LeaseCheckpointPersist",
+}
+
+
+def find_flag_successor(flag: str) -> str | None:
+    """What replaces a flag that etcd 3.6 or 3.7 has removed; empty if nothing does, None if it is no such flag.
+
+    Args:
+        flag: Without dashes in front.
+    """
+    if re.fullmatch(r"enable-v2|experimental-enable-v2v3|proxy(-.*)?|discovery(-proxy)?", flag):
+        return ""
+    name = flag.removeprefix("experimental-")
+    if name == flag:
+        return None
+    return f"--feature-gates={_FEATURE_GATES[name]}=true" if name in _FEATURE_GATES else f"--{name}"
+
+
 def parse_version(text: str) -> VersionTuple:
     """Parse a version: ``3.6.16`` or ``v3.6.16`` is ``(3, 6, 16)``; a pre-release counts as its release.
 

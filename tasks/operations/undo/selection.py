@@ -136,8 +136,8 @@ def build_key_selection(
         raise InputError(
             "no keys were chosen",
             remedy=Message(
-                "select keys: ",
-                list_options("--key", "--prefix"),
+                "select keys, for example with ",  # only restore-keys has --key; the other commands take arguments
+                Options("--prefix"),
                 " ('' for all), or ",
                 list_options("--resource", "--namespace", "--name"),
             ),

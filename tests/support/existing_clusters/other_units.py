@@ -23,6 +23,7 @@ class Layout:
         key_group: If set, the keys belong to root and this group, which only the unit gives to the user.
         client_scheme: That of the client URLs in ``files``; ``peer_scheme`` likewise.
         member_name: With the host's ``{name}`` or ``{number}``.
+        is_self_signed: Whether the members make their own certificates.
     """
 
     pki: str
@@ -37,6 +38,7 @@ class Layout:
     client_port: int = 2379
     peer_port: int = 2380
     member_name: str = "{name}"
+    is_self_signed: bool = False
 
     def name_member(self, host: LabHost) -> str:
         """Return the name of a host's member, which is also its name in the cluster file that ``init`` writes."""
@@ -52,6 +54,8 @@ class Layout:
         """The etcdctl command on a host, for its own member."""
         if self.client_scheme == "http":
             return f"{self.programs}/etcdctl --endpoints=http://{{address}}:2379"
+        if self.is_self_signed:
+            return f"{self.programs}/etcdctl --endpoints=https://{{address}}:2379 --insecure-skip-tls-verify"
         client = f"{self.pki}/{self.certificates['etcdctl-etcd-client']}"
         login = f"--cacert={self.pki}/ca.pem --cert={client}.pem --key={client}-key.pem"
         return f"{self.programs}/etcdctl --endpoints=https://{{address}}:{self.client_port} {login}"

@@ -207,6 +207,9 @@ EXAMPLES: dict[str, Evidence | Callable[[pytest.MonkeyPatch], Evidence]] = {
     "setup-refused": observe_other_tool(
         "runs, runs, exits", "etcd.service", THIRD.name, failure="flag provided but not defined: -a"
     ),
+    "upgrade-refused": observe_other_tool(
+        "runs, runs, exits", "etcd.service", THIRD.name, failure="detected disallowed custom content in v2store"
+    ),
     "port-taken": probe_third("exits", sockets=(ListeningSocket(THIRD.address, 2380, 77, "nginx"),)),
     "files-of-another-user": change_data_dirs("runs, runs, exits", {}, {}, ROOT_OWNS_FILES),
     "process-frozen": probe_third("stalled", process=replace(OLD_PROCESS, is_frozen=True)),
