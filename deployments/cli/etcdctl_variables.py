@@ -18,7 +18,7 @@ from tasks.base.messages import Message
 from tasks.base.output.progress import emit
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.machines.etcd.connect import connect_endpoint, list_member_endpoints
-from tasks.machines.etcd.errors import BehindProxy
+from tasks.machines.etcd.errors import BehindProxy, TlsUnsupported
 from tasks.machines.etcd.members import MemberListEntry, MemberStatus
 from tasks.machines.releases.etcd_versions import describe_old_version, is_older_than_supported
 
@@ -109,11 +109,14 @@ def verify_endpoints(cluster: Cluster) -> VerifiedEndpoints:
     """Verify that each endpoint allows a snapshot, and add the other members: one endpoint is enough for etcdctl.
 
     Raises:
-        InputError: The endpoints are not those of one cluster, or its etcd is too old.
+        InputError: The endpoints are not those of one cluster, its etcd is too old, or gRPC can't use a key.
         EtcdFlowsError: One of the cluster's endpoints does not respond, or refuses the login or a snapshot.
     """
     endpoints = list_member_endpoints(cluster)
-    check_members([_ask_for_status(endpoint) for endpoint in endpoints])
+    try:
+        check_members([_ask_for_status(endpoint) for endpoint in endpoints])
+    except TlsUnsupported as error:  # etcdctl works with these variables, so others would not help
+        raise InputError(error.message, host=error.host, remedy=error.remedy) from error
     for endpoint in endpoints:
         with connect_endpoint(endpoint) as client, client.stream_snapshot() as snapshot:
             next(iter(snapshot), None)  # etcd checks the permission before it sends the first piece

@@ -230,3 +230,23 @@ def test_an_etcd_that_is_too_old_is_refused_with_the_advice_to_upgrade_etcd(oper
         assert "etcd 3.4.23 is too old for etcd-flows" in output
         assert "upgrade etcd to 3.5" in output
     assert not (operator.home / "prod-a.yaml").exists()
+
+
+def test_a_key_that_etcd_has_made_for_itself_is_named_as_the_cause(operator: EtcdctlUser) -> None:
+    url, data_dir = f"https://127.0.0.1:{free_port()}", operator.home / "data"
+    programs = require_binaries(DEFAULT_ETCD_VERSION)
+    write_endpoints_file(operator, url)
+    operator.environ["ETCDCTL_CACERT"] = str(data_dir / "fixtures/client/cert.pem")
+    command = [str(programs / "etcd"), f"--data-dir={data_dir}", f"--listen-peer-urls=http://127.0.0.1:{free_port()}"]
+    health = [str(programs / "etcdctl"), "endpoint", "health"]
+    with subprocess.Popen(
+        [*command, "--auto-tls", f"--listen-client-urls={url}", f"--advertise-client-urls={url}"]
+    ) as etcd:
+        try:
+            wait_until("it serves", lambda: subprocess.run(health, env=operator.environ).returncode == 0, 60)
+            output = " ".join(operator.run("init", "own", "--backups", "backups", code=2).split())
+        finally:
+            etcd.kill()
+    assert "P-521, as --auto-tls makes" in output
+    assert "over SSH" in output
+    assert "ETCDCTL_" not in output

@@ -24,11 +24,11 @@ from tasks.base.untrusted_input import (
 )
 from tasks.machines.etcd.errors import is_auth_error
 from tasks.machines.hosts.json_records import parse_json_object
-
-_WILDCARDS = ("0.0.0.0", "::")  # noqa: S104 - only compared
 lazy from tasks.machines.hosts.facts import HostFacts
 lazy from tasks.machines.hosts.kinds import get_host_kind
 lazy from tasks.machines.hosts.kinds.own_setup import ETCDCTL_CERT_NAME
+
+_WILDCARDS = ("0.0.0.0", "::")  # noqa: S104 - only compared
 
 
 class Alarm(NamedTuple):

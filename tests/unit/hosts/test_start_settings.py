@@ -1,9 +1,10 @@
-"""The settings of a member's next start, from its unit or its manifest."""
+"""The settings of a member's next start, from its unit or its manifest, and how the member is reached with them."""
 
 from collections.abc import Mapping
 
 import pytest
 
+from tasks.machines.etcd.members import MemberListEntry
 from tasks.machines.hosts.fact_lines import FactLines
 from tasks.machines.hosts.settings.client_choice import choose_client_certificate
 from tasks.machines.hosts.settings.reader import Invocation, Word, read_settings
@@ -126,3 +127,19 @@ def test_the_certificate_for_the_login_is_one_that_the_member_accepts(
     choice = choose_client_certificate(read_settings(Invocation((), variables), {}), files, certificates[configured])
     assert (choice.uses_configured, bool(choice.doubt)) == (uses_configured, bool(doubt))
     assert doubt in choice.doubt
+
+
+@pytest.mark.parametrize(
+    ("client_url", "peer_url", "expected"),
+    [
+        ("http://0.0.0.0:2379", "http://db2:2380", ("http://db2:2379",)),
+        ("https://[::]:2379", "https://[fd00::2]:2380", ("https://[fd00::2]:2379",)),
+        ("http://0.0.0.0:2379", "http://0.0.0.0:2380", ()),
+        ("http://0.0.0.0:2379", "http://localhost:2380", ()),
+        ("http://10.0.0.2:2379", "http://db2:2380", ("http://10.0.0.2:2379",)),
+    ],
+)
+def test_the_address_for_all_addresses_is_never_a_way_to_a_member(
+    client_url: str, peer_url: str, expected: tuple[str, ...]
+) -> None:
+    assert MemberListEntry("a", "db", (peer_url,), (client_url,), learner=False).dialable_client_urls == expected
