@@ -231,6 +231,7 @@ class ClusterResolver:
         return replace(
             resolved,
             existing=etcd.existing,
+            client_certificate=self.file.client_certificate,
             service="static-pod" if etcd.existing.startswith("/") else "systemd",
             client_scheme=etcd.client_scheme,
             peer_scheme=etcd.peer_scheme,
