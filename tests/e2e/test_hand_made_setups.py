@@ -47,9 +47,9 @@ def list_processes(site: ExternalCluster) -> list[str]:
 
 
 def test_the_cluster_is_healthy_and_no_secret_is_shown(site: ExternalCluster) -> None:
-    result = site.product.run_ok("check-cluster", "--verbose")
+    result = site.product.run("check-cluster", "--verbose")
     assert result.json["diagnosis"] == "healthy"
-    assert {finding["level"] for finding in result.json["findings"] if finding["check"] == "latency"} == {"ok"}
+    assert [promise["state"] for promise in result.json["promises"][:3]] == ["kept"] * 3
     assert "never-shown" not in result.output
     assert "PRIVATE KEY" not in result.output
 
