@@ -38,6 +38,7 @@ OTHERS = """
 --permanent --listen-client-urls --advertise-client-urls --print-join-command --certificate-key --upload-certs --force
 --node-name --skip-hash-check
 --skip-remove-member --follow-symlinks --keys
+--auto-tls --config-file --discovery --enable-v --proxy --experimental --experimental- --feature-gates
 """
 #: Words that are built like the name of a command, and are none.
 NO_COMMANDS = {
