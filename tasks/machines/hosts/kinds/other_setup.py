@@ -90,6 +90,10 @@ class OtherSetupHost(HostKind):
     def _service_status_script(self) -> str:
         """As :meth:`status_script`, for the other tool's service."""
 
+    def ready_test_script(self) -> str:
+        """There has to be a process, whose settings say how to reach it: the kubelet or a script may start it later."""
+        return f'{super().ready_test_script()} && etcd_find && [ "$etcd_pid" != 0 ]'
+
     def report_failure_script(self) -> str:
         """Report on the temporary unit of a member that joins, and otherwise on the other tool's service."""
         report_join = 'unit_report "$etcd_join_unit" "$(stat -c %Y -- "/run/$etcd_join_unit.env")"'

@@ -29,10 +29,6 @@ class OtherUnitHost(OtherSetupHost, SystemdHost):
         """Also report its settings: the other tool may have changed them."""
         return f"{super().report_service_script()}\nreport_other_settings"
 
-    def ready_test_script(self) -> str:
-        """A unit that starts etcd through a script may be active before there is a member."""
-        return f'{super().ready_test_script()} && etcd_find && [ "$etcd_pid" != 0 ]'
-
     def report_next_start_script(self, facts: HostFacts) -> str:
         """All files of the unit count."""
         return "etcd_find\nreport_unit_start ''\n"

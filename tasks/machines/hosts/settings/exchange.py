@@ -71,12 +71,14 @@ def read_required_settings(host: Host, code: int, stdout: bytes) -> bool:
 
 def _read_sources(host: Host, lines: FactLines) -> _Reading:
     member = parse_member_settings(lines)
-    running, choice = member.running, ClientChoice()
+    # If no process runs, one may start while the script waits for it.
+    running, files = (member.running, member.running_files) if member.running else (member.next, member.next_files)
+    choice = ClientChoice()
     if running and host.client_scheme == "https":
-        choice = choose_client_certificate(running, member.running_files, read_configured_certificate(host))
+        choice = choose_client_certificate(running, files, read_configured_certificate(host))
     values = {
         "etcd_checksums": " ".join(row[0] for row in lines.rows("checksum", 1)),
-        "etcd_running_paths": "\n".join(_list_wanted_paths(running or member.next)),
+        "etcd_running_paths": "\n".join(_list_wanted_paths(running)),
         "etcd_next_paths": "\n".join(
             line for path in _list_wanted_paths(member.next) for line in (path, member.find_host_path(path))
         ),
