@@ -28,7 +28,7 @@ from tasks.data.cluster.keyspace import (
     prefix_key_range,
 )
 from tasks.data.copies import select_stored_state
-from tasks.data.snapshots.repository.pending_changes import open_repository_with_pending_changes
+from tasks.data.snapshots import open_repository
 from tasks.errors import InputError
 from tasks.machines.etcd.connect import connect_to_members
 from tasks.machines.etcd.rpc import KeyValue
@@ -213,7 +213,7 @@ def run_snapshots_etcdctl(
 def _open_keyspace(cluster_name: str, snapshot: str, store: str, scratch: Path | None) -> Iterator[Keyspace]:
     """Serve the keys of a snapshot by a temporary member."""
     cluster = load_cluster_with_secrets(cluster_name)
-    with open_repository_with_pending_changes(cluster, store) as repository:
+    with open_repository(cluster, store, with_backlog=True) as repository:
         entry = select_stored_state(repository, snapshot)
         with open_snapshot_keyspace(repository, entry, scratch) as keyspace:
             print_blocks([Notes(keyspace.notes, label="note")], stderr=True)

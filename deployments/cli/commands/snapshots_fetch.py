@@ -19,8 +19,7 @@ from tasks.base.output.report import RenderOnly, Report
 from tasks.base.output.units import format_size
 from tasks.base.overrides import Override
 from tasks.data.copies import select_stored_state
-from tasks.data.snapshots import CatalogEntry
-from tasks.data.snapshots.repository.pending_changes import open_repository_with_pending_changes
+from tasks.data.snapshots import CatalogEntry, open_repository
 from tasks.errors import Refused
 from tasks.operations.restore.stored_auth import check_file_keeps_auth
 
@@ -73,7 +72,7 @@ def run_snapshots_fetch(
     `latest` includes the stored changes, as in a restore.
     """
     cluster = load_cluster_with_secrets(cluster_name)
-    with open_repository_with_pending_changes(cluster, store, signers) as repository:
+    with open_repository(cluster, store, signers=signers, with_backlog=True) as repository:
         entry = select_stored_state(repository, snapshot)
         path = destination or get_invoking_directory()
         with as_invoking_user():

@@ -31,8 +31,7 @@ from tasks.data.snapshots.database import Database
 from tasks.data.snapshots.database.file import read_file_pieces
 from tasks.data.snapshots.database.unpacking import is_packed_file, unpack_snapshot_file
 from tasks.data.snapshots.format.manifest import ManifestMember
-from tasks.data.snapshots.repository import Repository
-from tasks.data.snapshots.repository.pending_changes import open_repository_with_pending_changes
+from tasks.data.snapshots.repository import Repository, open_repository
 from tasks.errors import (
     ChangesUnreadable,
     EtcdFlowsError,
@@ -72,7 +71,7 @@ def fetch_source(
         plain_file = unpack_snapshot_file(source_file, scratch, cluster).replace(scratch / path.name)
         return add_store_contents(cluster, RestoreSource(Database.from_file(plain_file).verify(cluster)))
     only_latest = choice.snapshot in ("", "latest")
-    with open_repository_with_pending_changes(cluster, choice.store, only_latest=only_latest) as repository:
+    with open_repository(cluster, choice.store, only_latest=only_latest, with_backlog=True) as repository:
         return fetch_stored_source(repository, choice, accept, scratch, uuid, marks_damage=marks_damage)
 
 
@@ -248,9 +247,7 @@ def add_store_contents(cluster: Cluster, source: RestoreSource, known: Repositor
         return source
     try:
         is_complete = known and len(known.catalogs) == len(cluster.snapshots.stores)
-        with (
-            nullcontext(known) if known and is_complete else open_repository_with_pending_changes(cluster) as repository
-        ):
+        with nullcontext(known) if known and is_complete else open_repository(cluster, with_backlog=True) as repository:
             repository.check_any_store_readable()
             others = _describe_stores(repository)
     except EtcdFlowsError as error:

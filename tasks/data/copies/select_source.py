@@ -44,8 +44,7 @@ from tasks.data.snapshots.capture.data_dir_reader import DataDirReader
 from tasks.data.snapshots.catalog import find_named_snapshot
 from tasks.data.snapshots.database import Database
 from tasks.data.snapshots.database.unpacking import is_packed_file
-from tasks.data.snapshots.repository import Repository
-from tasks.data.snapshots.repository.pending_changes import open_repository_with_pending_changes
+from tasks.data.snapshots.repository import Repository, open_repository
 from tasks.errors import Refused, SnapshotDamaged, SnapshotError, StoreCorrupt, join_remedies
 from tasks.machines.install.identity import find_cluster_uuid
 
@@ -103,11 +102,11 @@ def _open_stores(state: ClusterState, store: str) -> Iterator[Repository]:
     if not cluster.snapshots.stores:
         yield Repository(cluster, {}, (), {})
         return
-    with open_repository_with_pending_changes(cluster, store, only_latest=True) as repository:
+    with open_repository(cluster, store, only_latest=True, with_backlog=True) as repository:
         if not _needs_omitted_snapshots(state, repository):
             yield repository
             return
-    with open_repository_with_pending_changes(cluster, store) as repository:
+    with open_repository(cluster, store, with_backlog=True) as repository:
         yield repository
 
 

@@ -18,7 +18,6 @@ from tasks.data.cluster.keyspace import Keyspace, keyspace_at, open_snapshot_key
 from tasks.data.copies import select_stored_state
 from tasks.data.snapshots import Catalog, CatalogEntry, Repository, open_repository
 from tasks.data.snapshots.catalog import extend_entry_to_last_change
-from tasks.data.snapshots.repository.pending_changes import open_repository_with_pending_changes
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.machines.etcd.connect import connect_to_members
 from tasks.machines.etcd.failover import MemberClients
@@ -89,7 +88,7 @@ def _open_keyspaces(cluster: Cluster, source: KeySource) -> Iterator[ComparedKey
                 emit("detail", f"the cluster still has {keyspace.name}")
                 yield ComparedKeyspaces(keyspace, members)
                 return
-    with open_repository_with_pending_changes(cluster, source.store) as repository:
+    with open_repository(cluster, source.store, with_backlog=True) as repository:
         entry = _find_source_snapshot(repository, source, future_revision_error)
         scratch_dir = Path(source.scratch) if source.scratch else None
         with connect_to_members(cluster) as members, ExitStack() as stack:

@@ -22,7 +22,7 @@ from tasks.data.copies.data_copy import DataCopy
 from tasks.data.copies.missing_data import MissingData
 from tasks.data.kubernetes.api_server import ApiServerStatus
 from tasks.data.kubernetes.certificates import NodeCertificates
-from tasks.data.snapshots.format.manifest import ManifestMember
+from tasks.data.snapshots import ManifestMember
 from tasks.errors import AccessDenied, EtcdFlowsError, HostUnreachable, StoreElsewhere, StoreError
 from tasks.health.advice.diagnoses import DIAGNOSES, diagnose
 from tasks.health.advice.evidence import DataDifference, DataSide, Evidence, Membership, NewestBackup

@@ -22,7 +22,6 @@ from tasks.data.snapshots.format.signing import (
     format_signer_fingerprint,
     load_or_create_signing_key,
 )
-from tasks.data.snapshots.repository.pending_changes import open_repository_with_pending_changes
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import InputError, Refused
 from tasks.operations.bootstrap.checks import check_no_backups_ignored
@@ -101,14 +100,14 @@ def test_a_machine_that_has_stored_only_changes_is_named(file: Path, store: Dire
     add_segments(store, make_changes(10, 20, taken))
     refusal = fetch(file)
     assert (refusal.exit_code, " ".join(TRUST) in flatten(refusal)) == (3, True)
-    with open_repository_with_pending_changes(load_cluster(str(file)).cluster, signers=[FINGERPRINT]) as repository:
+    with open_repository(load_cluster(str(file)).cluster, signers=[FINGERPRINT], with_backlog=True) as repository:
         assert [segment.until for segment in repository.catalogs[0].segments] == [20]
 
 
 def test_no_bundle_of_that_signer_can_be_opened(file: Path, store: DirectoryStore) -> None:
     manifest = add_stored_snapshot(store, bundle_sha256="ab" * 32, bundled_ca="cd" * 32, has_kubernetes_keys=True)
     store.put(f"bundles/{manifest.id}.age", b"a CA")
-    with open_repository_with_pending_changes(load_cluster(str(file)).cluster, signers=[FINGERPRINT]) as repository:
+    with open_repository(load_cluster(str(file)).cluster, signers=[FINGERPRINT], with_backlog=True) as repository:
         (entry,) = repository.catalogs[0].entries
         assert (list_snapshots_with_ca(repository.catalogs, ()), entry.manifest.has_kubernetes_keys) == ([], False)
         with pytest.raises(InputError, match="has no recovery bundle"):
@@ -121,7 +120,7 @@ def test_its_marks_do_not_count_for_other_snapshots(file: Path, store: Directory
     cluster = load_cluster(str(file)).cluster
     own = add_stored_snapshot(store, datetime.now(UTC), key=load_or_create_signing_key(cluster), failure="invented")
     add_stored_snapshot(store, datetime.now(UTC) - HOUR)
-    with open_repository_with_pending_changes(cluster, signers=[FINGERPRINT]) as repository:
+    with open_repository(cluster, signers=[FINGERPRINT], with_backlog=True) as repository:
         assert repository.catalogs[0].newest_backup.id == own.id  # type: ignore[union-attr]
 
 
@@ -130,7 +129,7 @@ def test_in_a_flow_only_the_data_to_restore_is_read_with_that_trust(file: Path, 
     cluster = load_cluster(str(file)).cluster
     with Run() as run:
         run.trusted_signers = (FINGERPRINT,)
-        with open_repository_with_pending_changes(cluster) as data, open_repository(cluster) as others:
+        with open_repository(cluster, with_backlog=True) as data, open_repository(cluster) as others:
             assert (len(data.catalogs[0].entries), len(others.catalogs[0].entries)) == (1, 0)
 
 
