@@ -22,7 +22,7 @@ What contains what
 The decisions
     * :mod:`.retention`, :mod:`.retention_rules`, :mod:`.restore_sources`: **whether a snapshot may be deleted.**
     * :mod:`.restore_choice`, :mod:`.latest`: **which copy a restore takes**, without a source and for ``latest``.
-    * :mod:`.select_source`, :mod:`.fetch_source`: **how it gets that copy, and what happens if it is damaged.**
+    * :mod:`.select_source`, :mod:`.snapshot_source`: **how it gets that copy, and what happens if it is damaged.**
     * :mod:`.last_writes`: whether the end of a member's log is restored, too.
     * :mod:`.restored_data`, :mod:`.common_revision`, :mod:`.loss`: **which writes a restore loses.**
     * :mod:`.previous_dirs`: which of the directories that a restore has replaced are stored.
@@ -33,7 +33,6 @@ The evidence for these rules is in design.md#inventory, #hashes.
 """
 
 lazy from tasks.data.copies.data_copy import DataCopy
-lazy from tasks.data.copies.fetch_source import fetch_source
 lazy from tasks.data.copies.latest import assess_newest_backup, find_snapshot, select_stored_state
 lazy from tasks.data.copies.loss import (
     AuthLoss,
@@ -49,6 +48,8 @@ lazy from tasks.data.copies.lost_keys import LostKeys, list_reported_lost_keys
 lazy from tasks.data.copies.missing_data import (
     ClusterComparison,
     MissingData,
+    build_confirmation_command,
+    build_key_comparison_command,
     compare_serving_cluster,
     list_pin_reminders,
 )
@@ -68,6 +69,7 @@ lazy from tasks.data.copies.retention_rules import (
     RetentionDecisions,
 )
 lazy from tasks.data.copies.select_source import select_restore_source
+lazy from tasks.data.copies.snapshot_source import fetch_source
 lazy from tasks.data.copies.survey import CopySurvey
 
 __all__ = [
@@ -93,6 +95,8 @@ __all__ = [
     "UnreadCopy",
     "UnreadReason",
     "assess_newest_backup",
+    "build_confirmation_command",
+    "build_key_comparison_command",
     "compare_new_backup",
     "compare_serving_cluster",
     "fetch_source",

@@ -3,9 +3,9 @@
 ==================  ===========================  ======================================================================
 the data            is read by                   if it is damaged
 ==================  ===========================  ======================================================================
-a snapshot          :mod:`.fetch_source`         the next store is used; after the last, the error names the backup
+a snapshot          :mod:`.snapshot_source`      the next store is used; after the last, the error names the backup
                                                  before it
-a file              :mod:`.fetch_source`         the restore is refused
+a file              :mod:`.snapshot_source`      the restore is refused
 a running member    :mod:`.member_database`      its data directory counts instead
 a data directory    ``DataDirReader``            it is rebuilt from its log, or read without that. If neither works, a
                                                  named one is refused; otherwise the newest other copy is chosen
@@ -31,7 +31,6 @@ from tasks.base.overrides import Override
 from tasks.data.cluster.commands import build_salvage_command
 from tasks.data.cluster.state import UNMANAGED_TIMELINE, ClusterState
 from tasks.data.copies.data_copy import DataCopy
-from tasks.data.copies.fetch_source import add_store_contents, fetch_source, fetch_stored_source, find_fallback
 from tasks.data.copies.host_copies import describe_read_data_dir, read_running_members
 from tasks.data.copies.inventory import Inventory
 from tasks.data.copies.last_writes import add_last_writes, add_last_writes_to_named_data, has_logged_writes
@@ -40,6 +39,7 @@ from tasks.data.copies.member_database import read_member_database
 from tasks.data.copies.restore_choice import RestoreSurvey, choose_data_to_restore, copy_named_data_dir
 from tasks.data.copies.restore_source import RestoreSource, SnapshotChoice
 from tasks.data.copies.restored_data import compare_only_head
+from tasks.data.copies.snapshot_source import add_store_contents, fetch_source, fetch_stored_source, find_fallback
 from tasks.data.snapshots.capture.data_dir_reader import DataDirReader
 from tasks.data.snapshots.catalog import find_named_snapshot
 from tasks.data.snapshots.database import Database

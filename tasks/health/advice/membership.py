@@ -9,8 +9,7 @@ from tasks.base.overrides import Override
 from tasks.data.cluster import faults
 from tasks.data.cluster.member_ids import find_members_left_behind
 from tasks.data.cluster.state import UNMANAGED_TIMELINE, ClusterState
-from tasks.data.copies import MissingData
-from tasks.data.copies.missing_data import build_confirmation_command
+from tasks.data.copies import MissingData, build_confirmation_command
 from tasks.health.advice.evidence import Evidence, Membership
 from tasks.health.advice.model import Advice
 from tasks.health.advice.network import describe_blocked_connections

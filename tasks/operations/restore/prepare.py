@@ -59,7 +59,7 @@ from tasks.operations.restore.revision_bump import compute_revision_bump
 @task("fetch-snapshot")
 @report_phase("find and read the data to restore")
 def fetch_restore_source(state: ClusterState, request: RestoreRequest, scratch: Path) -> RestoreSource:
-    """Find the data to restore, on the members or in the stores, and fetch it into the scratch directory.
+    """Find the data to restore, on the hosts or in the stores, and fetch it into the scratch directory.
 
     Raises:
         InputError: There is no such data.
