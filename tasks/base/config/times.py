@@ -5,6 +5,7 @@ possible meaning: this machine's zone is UTC, or the local time would be on the 
 """
 
 import re
+from collections.abc import Iterable
 from datetime import UTC, datetime
 
 from tasks.base.config.problems import InvalidConfigValue
@@ -114,3 +115,14 @@ def _list_meanings(text: str, template: str) -> tuple[datetime, list[datetime]]:
 def _format_offset(time: datetime) -> str:
     offset = f"{time:%z}"
     return f"{offset[:3]}:{offset[3:5]}"
+
+
+def merge_periods(periods: Iterable[tuple[float, float]]) -> list[tuple[float, float]]:
+    """Join the periods that overlap, and sort them; each is a start and an end."""
+    merged = list[tuple[float, float]]()
+    for begin, end in sorted(periods):
+        if merged and begin < merged[-1][1]:
+            merged[-1] = merged[-1][0], max(end, merged[-1][1])
+        else:
+            merged.append((begin, end))
+    return merged

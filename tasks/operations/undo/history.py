@@ -12,15 +12,13 @@ from typing import Literal
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.recovery_target import RecoveryTarget
+from tasks.base.config.times import merge_periods
 from tasks.base.messages import Message, Wording
 from tasks.base.output.units import plural
 from tasks.data.cluster.keyspace import KeyRange
 from tasks.data.kubernetes.keys import normalize_registry_prefix, parse_kubernetes_metadata
 from tasks.data.snapshots import ChangeSegment, Repository, SegmentContents, open_repository
 from tasks.data.snapshots.catalog import extend_entry_to_last_change
-from tasks.data.snapshots.download.fetch import prefetch_segments
-from tasks.data.snapshots.segments.chains import iter_current_segments
-from tasks.data.snapshots.segments.files import merge_periods, parse_record_revision
 from tasks.errors import EtcdFlowsError
 from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.etcd.failover import MemberClients
@@ -120,9 +118,8 @@ class _CollectedChanges:
         self.unwatched += changes.unwatched
         self.ranges.append((changes.after, min(changes.until, end)))
         self.start_times[changes.after] = min(changes.began, self.start_times.get(changes.after, math.inf))
-        for name, record in changes.records:
+        for revision, record in changes.iter_changes():
             pair = parse_stored_key_value(record)
-            revision = parse_record_revision(name)
             if pair.key in selection and revision <= end and (reduced := reduce(revision, pair)):
                 self.records[revision, pair.key] = reduced
 
@@ -226,27 +223,20 @@ def _add_stored_changes(
     for store, failure in repository.failed.items():
         warn(Message(f"store {store} is unavailable: ", failure.message))
     segments = [segment for catalog in repository.catalogs for segment in catalog.segments if _is_since(segment, since)]
-    copies, read_errors = dict[str, list[ChangeSegment]](), list[EtcdFlowsError]()
-    for segment in sorted(segments, key=lambda candidate: candidate.ended, reverse=True):
-        copies.setdefault(segment.key, []).append(segment)
-
-    for cluster_id in dict.fromkeys(segment_copies[0].cluster_id for segment_copies in copies.values()):
-        history = changes_by_cluster.setdefault(cluster_id, _CollectedChanges())
-        ends = dict(
-            iter_current_segments(
-                [segment_copies[0] for segment_copies in copies.values() if segment_copies[0].cluster_id == cluster_id]
-            )
-        )
-        for segment, result in prefetch_segments(ends, lambda segment: repository.read_changes(copies[segment.key])):
-            end = ends[segment]
+    segments.sort(key=lambda segment: segment.ended, reverse=True)
+    read_errors, listed_keys = list[EtcdFlowsError](), {segment.key for segment in segments}
+    for cluster_id in dict.fromkeys(segment.cluster_id for segment in segments):
+        history, stored = changes_by_cluster.setdefault(cluster_id, _CollectedChanges()), list[tuple[int, int]]()
+        own_segments = [segment for segment in segments if segment.cluster_id == cluster_id]
+        for segment, end, get_changes in repository.read_history(own_segments):
+            stored.append((segment.after, min(segment.until, end)))
             try:
-                changes = result()
+                changes = get_changes()
             except EtcdFlowsError as error:
                 read_errors.append(error)
                 history.marks.append((None, min(segment.until, end)))
                 continue
             history.add(changes, end, selection, reduce)
-        stored = [(segment.after, min(segment.until, end)) for segment, end in ends.items()]
         history.marks += [(None, begin) for _, begin in find_revision_gaps(stored)]
         for end, begin in find_revision_gaps([*stored, *history.ranges]):
             warn(
@@ -258,7 +248,7 @@ def _add_stored_changes(
         ignored.segment.key: ignored.reason
         for catalog in repository.catalogs
         for ignored in catalog.ignored_segments
-        if ignored.segment.key not in copies and _is_since(ignored.segment, since)
+        if ignored.segment.key not in listed_keys and _is_since(ignored.segment, since)
     }.values()
     if reasons:
         warn(Message(f"{plural(len(reasons), 'file')} of stored changes can't be read: ", reasons[0]))

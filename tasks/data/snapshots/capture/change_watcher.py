@@ -5,13 +5,14 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 
 from tasks.base.config.recovery_target import FALLBACK_LEASE_TTL_SECONDS
+from tasks.base.config.times import merge_periods
 from tasks.base.messages import Command, Message
 from tasks.base.output.units import format_duration
 from tasks.data.snapshots.capture.revision_times import RevisionSample, RevisionSampler, date_revisions
 from tasks.data.snapshots.database.bolt_file import BoltItem
 from tasks.data.snapshots.database.contents import REVISION_KEY_STRUCT
 from tasks.data.snapshots.segments.chains import SEGMENT_TIME_SLACK_SECONDS
-from tasks.data.snapshots.segments.files import SegmentContents, describe_revision_gap, merge_periods
+from tasks.data.snapshots.segments.files import SegmentContents, describe_revision_gap
 from tasks.errors import EtcdFlowsError
 from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.etcd.errors import is_auth_error

@@ -49,6 +49,7 @@ from tasks.data.snapshots.format.signing import (
     load_trusted_public_keys,
 )
 from tasks.data.snapshots.repository.removed_signers import may_hide_removal, omit_removed_signers
+from tasks.data.snapshots.segments.chains import iter_current_segments
 from tasks.data.snapshots.segments.files import ChangeSegment, SegmentContents, read_segment
 from tasks.data.snapshots.stores.backend import LifecycleProblem
 from tasks.data.snapshots.stores.base import SnapshotStore
@@ -86,7 +87,7 @@ lazy from tasks.data.snapshots.capture.upload import (
     capture_to_stores,
 )
 lazy from tasks.data.snapshots.database.file import Database
-lazy from tasks.data.snapshots.download.fetch import download_snapshot
+lazy from tasks.data.snapshots.download.fetch import download_snapshot, prefetch_segments
 lazy from tasks.data.snapshots.repository.run_signers import trust_signers_for_run
 lazy from tasks.data.snapshots.stores.phase import StoreResults, apply_store_plan
 lazy from tasks.data.snapshots.stores.probe import StoreProbe, probe_store, write_test_object
@@ -268,6 +269,20 @@ class Repository:
             with suppress(EtcdFlowsError):
                 return self.read_changes([segment])
         return read_segment(segments[-1], self.stores[segments[-1].store], self.decryption_keys)
+
+    def read_history(
+        self, segments: Iterable[ChangeSegment]
+    ) -> Iterator[tuple[ChangeSegment, int, Callable[[], SegmentContents]]]:
+        """Read the changes of one etcd cluster in parallel, each from the first store that can return it.
+
+        Yields each segment, the last revision that no later lineage has replaced, and what returns its changes.
+        """
+        copies = dict[str, list[ChangeSegment]]()
+        for segment in segments:
+            copies.setdefault(segment.key, []).append(segment)
+        ends = dict(iter_current_segments([first for first, *_ in copies.values()]))
+        for segment, get_changes in prefetch_segments(ends, lambda segment: self.read_changes(copies[segment.key])):
+            yield segment, ends[segment], get_changes
 
     def open_bundle(
         self, entries: Sequence[CatalogEntry], *, needs_key: bool = True

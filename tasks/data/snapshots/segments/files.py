@@ -132,21 +132,14 @@ class SegmentContents:
         """Return the Unix time at which a revision was received; in an unwatched period, it was written earlier."""
         return next((timestamp for timestamp, newest in self.marks if newest >= revision), self.ended)
 
+    def iter_changes(self) -> Iterator[tuple[int, bytes]]:
+        """Yield the revision of each change, and its record."""
+        return ((parse_record_revision(key), record) for key, record in self.records)
+
 
 def segment_sort_key(segment: ChangeSegment | SegmentContents) -> tuple[int, int, float]:
     """Return the sort key for segments of one cluster: by revision, since their times may be wrong."""
     return segment.until, segment.after, segment.began
-
-
-def merge_periods(periods: Iterable[tuple[float, float]]) -> list[tuple[float, float]]:
-    """Join the periods that overlap, and sort them; each is a start and an end."""
-    merged = list[tuple[float, float]]()
-    for begin, end in sorted(periods):
-        if merged and begin < merged[-1][1]:
-            merged[-1] = merged[-1][0], max(end, merged[-1][1])
-        else:
-            merged.append((begin, end))
-    return merged
 
 
 def parse_record_revision(key: bytes) -> int:
