@@ -302,7 +302,7 @@ def etcdctl_command_line(host: Host, *, timeout: float = 5.0) -> str:
 def etcdctl_function(host: Host, *, timeout: float = 5.0) -> str:
     """Define the shell function ``run_etcdctl``, which calls etcdctl for this member's own endpoint, logged in.
 
-    The text may contain the password, or a key. So it is only for :meth:`~tasks.machines.ssh.shell.Shell.run`, which
+    The text may contain the password. So it is only for :meth:`~tasks.machines.ssh.shell.Shell.run`, which
     sends scripts through standard input, and never for a command line or
     :meth:`~tasks.machines.ssh.shell.Shell.as_owner_of`. The commands before it may be run again.
 
@@ -310,7 +310,7 @@ def etcdctl_function(host: Host, *, timeout: float = 5.0) -> str:
         InputError: The password can't be read.
     """
     command = f'run_trusted {etcdctl_command_line(host, timeout=timeout)} "$@"'  # see privileges.sh
-    preparation = get_host_kind(host).prepare_etcdctl_script()
+    preparation = get_host_kind(host).require_settings_script()
     if host.login is None:
         return preparation + shell_function("run_etcdctl", command)
     login = shell_assignments(etcd_login_user=host.login.user, etcd_login_password=host.login.read_password().reveal())

@@ -103,11 +103,7 @@ def joining_host_errors(cluster: Cluster, host: Host, facts: HostFacts, quorum: 
 def _join_settings_errors(host: Host, facts: HostFacts) -> tuple[Refused, ...]:
     """Another tool's member joins with the settings of its next start, so they have to be known."""
     planned = facts.service.planned
-    if planned is None or get_host_kind(host).permits_setup_changes:
-        return ()
-    if planned.problem:
-        return (Refused(f"etcd would not start: {planned.problem}", host=host.name, remedy="correct that on the host"),)
-    if planned.is_hidden:
+    if planned and planned.is_hidden and not get_host_kind(host).permits_setup_changes:
         message = f"{host.existing} starts etcd through a script, so the settings with which it has to join are unknown"
         remedy = "put them into the unit's variables or command, or join it with `etcdctl member add`"
         return (Refused(message, host=host.name, remedy=remedy),)

@@ -5,6 +5,7 @@ from tasks.base.messages import Command, Message
 from tasks.base.output.units import format_size
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.machines.hosts.facts import HostFacts
+from tasks.machines.hosts.kinds import get_host_kind
 from tasks.machines.hosts.settings.client_choice import CLIENT_CERTIFICATE_REMEDY
 from tasks.machines.install.host_steps import unmounted_disk_errors
 from tasks.machines.install.static_pod_checks import other_manifest_errors
@@ -45,13 +46,16 @@ def host_ownership_errors(cluster: Cluster, host: Host, facts: HostFacts) -> lis
             or unmanageable_data_errors(cluster, host, facts)
             or separate_log_errors(host, facts)
             or other_manifest_errors(host, facts)
-            or _login_errors(host, facts)
+            or _next_start_errors(host, facts)
         ),
     ]
 
 
-def _login_errors(host: Host, facts: HostFacts) -> list[Refused]:
-    """Data is given only to a member that can be asked for it afterwards."""
+def _next_start_errors(host: Host, facts: HostFacts) -> list[Refused]:
+    """Only a member that would start, and can be asked, gets data. No flow repairs another tool's setup."""
+    planned = facts.service.planned
+    if planned and planned.problem and not get_host_kind(host).permits_setup_changes:
+        return [Refused(f"etcd would not start: {planned.problem}", host=host.name, remedy="correct that on the host")]
     if not facts.service.login_doubt:
         return []
     message = f"etcd-flows could not log in after the next start of etcd, to verify it: {facts.service.login_doubt}"

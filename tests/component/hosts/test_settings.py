@@ -11,9 +11,13 @@ from typing import Any, NamedTuple
 import pytest
 import yaml
 
+from tasks.base.config.cluster import Host
+from tasks.base.config.hosts import ClientCertificate
+from tasks.machines.etcd.etcdctl import etcdctl_function
 from tasks.machines.hosts.env_file import parse_env_file
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.hosts.gather import FactQuery, build_facts_script, parse_host_facts
+from tasks.machines.hosts.kinds import get_host_kind
 from tasks.machines.hosts.settings.joining import render_join_settings
 from tasks.machines.hosts.settings.reader import Invocation, Word, is_setting_true, name_variable, read_settings
 from tasks.machines.hosts.settings.sources import MemberSettings
@@ -44,7 +48,7 @@ class Start(NamedTuple):
 def pki(tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory, ca = tmp_path_factory.mktemp("pki"), EtcdadmAuthority()
     (directory / "ca.crt").write_bytes(ca.cert)
-    for name in ("server", "peer"):
+    for name in ("server", "peer", "server-only", "etcdctl-etcd-client"):
         for suffix, pem in zip(("crt", "key"), ca.leaf(name, "db", "127.0.0.1"), strict=True):
             (directory / f"{name}.{suffix}").write_bytes(pem)
     return directory
@@ -162,16 +166,22 @@ def run_etcd(program: Path, start: Start, directory: Path) -> Iterator[tuple[int
             process.kill()
 
 
-def observe(pid: int, client_url: str, directory: Path) -> HostFacts:
-    """Read the facts of the process as if another tool's unit ran it; this machine may have no systemd."""
+def make_local_host(client_url: str, directory: Path, **changes: Any) -> Host:
     paths = replace(etcd_specs.make_paths(), data_dir=str(directory / "elsewhere"), record_dir=str(directory))
-    ssh = etcd_specs.LOCAL.model_copy(update={"sudo": "none"})
-    host = etcd_specs.make_host(existing="db.service", paths=paths, ssh=ssh, client_port=int(client_url.split(":")[2]))
+    ssh, port = etcd_specs.LOCAL.model_copy(update={"sudo": "none"}), int(client_url.split(":")[2])
+    return etcd_specs.make_host(existing="db.service", paths=paths, ssh=ssh, client_port=port, **changes)
+
+
+def define_unit(pid: int) -> str:
+    """Return a shell function with which a unit seems to run a process; this machine may have no systemd."""
+    properties = f"printf 'LoadState=loaded\\nMainPID={pid}\\n'"
+    return f"systemctl() {{ case $* in *MainPID*--value*) echo {pid} ;; *MainPID*) {properties} ;; esac; }}\n"
+
+
+def observe(pid: int, client_url: str, directory: Path) -> HostFacts:
+    host = make_local_host(client_url, directory)
     query = FactQuery.for_host(host, user="root", stat=(), contents=())
-    answer = (
-        f"case $* in *MainPID*--value*) echo {pid} ;; *MainPID*) printf 'LoadState=loaded\\nMainPID={pid}\\n' ;; esac"
-    )
-    return parse_host_facts(query, Shell(host).run(f"systemctl() {{ {answer}; }}\n{build_facts_script(query)}").stdout)
+    return parse_host_facts(query, Shell(host).run(define_unit(pid) + build_facts_script(query)).stdout)
 
 
 def assert_as_logged(settings: Mapping[str, str], log: Mapping[str, Mapping[str, Any]], directory: Path) -> None:
@@ -223,6 +233,7 @@ def test_a_member_joins_with_its_own_settings_for_all_but_its_data_and_its_log(
     variables = {name: Word(text) for name, text in start.variables.items()}
     invocation = Invocation(tuple(map(Word, start.arguments)), variables, str(tmp_path))
     settings = read_settings(invocation, {f"{tmp_path}/etcd.yml": start.config.encode()})
+    assert not settings.problem
     host = etcd_specs.make_host("y", peer_address="127.0.0.1", peer_port=int(peer_url.split(":")[2]))
     state = {"ETCD_DATA_DIR": f"{tmp_path}/1", "ETCD_INITIAL_CLUSTER": f"y={peer_url}"}
     state |= {"ETCD_INITIAL_CLUSTER_TOKEN": "1e3", "ETCD_INITIAL_CLUSTER_STATE": "new"}
@@ -241,8 +252,22 @@ def test_a_member_joins_with_its_own_settings_for_all_but_its_data_and_its_log(
         Start(["--name"], {}),
         Start(["--config-file=etcd.yml"], {}, "name: 'hunter2\n"),
         Start(["--config-file=etcd.yml"], {}, "- hunter2\n"),
+        Start(["--config-file=etcd.yml"], {}, "heartbeat-interval: '100'\n"),
+        Start(["--config-file=etcd.yml"], {}, "listen-client-urls: [hunter2]\n"),
+        Start(["--config-file=etcd.yml"], {}, "peer-transport-security: {auto-tls: 'true'}\n"),
+        Start(["--config-file=etcd.yml"], {}, "log-outputs: stderr\n"),
     ],
-    ids=["flag and variable", "switch with a word", "no value", "no YAML", "no keys"],
+    ids=[
+        "flag and variable",
+        "switch with a word",
+        "no value",
+        "no YAML",
+        "no keys",
+        "number",
+        "text",
+        "switch",
+        "list",
+    ],
 )
 def test_what_the_reader_calls_a_problem_makes_etcd_exit(
     start: Start, etcd_binaries: Callable[[], Path], tmp_path: Path
@@ -255,3 +280,30 @@ def test_what_the_reader_calls_a_problem_makes_etcd_exit(
     assert "hunter2" not in problem
     command = [str(etcd_binaries() / "etcd"), *start.arguments]
     assert subprocess.run(command, env=start.variables, cwd=tmp_path, capture_output=True, timeout=60).returncode
+
+
+@pytest.mark.parametrize(
+    ("own", "more_flags", "is_configured", "code", "gets_key"),
+    [
+        ("server-only", {}, True, 0, True),
+        ("server-only", {}, False, 126, False),
+        ("server", {"client-cert-allowed-hostname": "db"}, True, 0, False),
+    ],
+)
+def test_a_host_gets_the_configured_key_only_if_its_member_accepts_that(
+    own: str, more_flags: dict[str, str], is_configured: bool, code: int, gets_key: bool,
+    flags: dict[str, Any], pki: Path, etcd_binaries: Callable[[], Path], tmp_path: Path,
+) -> None:  # fmt: skip
+    flags |= {"cert-file": f"{pki}/{own}.crt", "key-file": f"{pki}/{own}.key", "log-level": "info", **more_flags}
+    client = pki / "etcdctl-etcd-client"
+    files = ClientCertificate.model_construct(
+        ca=pki / "ca.crt", cert=client.with_suffix(".crt"), key=client.with_suffix(".key")
+    )
+    host = make_local_host(flags["listen-client-urls"], tmp_path, address="127.0.0.1")
+    host = replace(host, paths=replace(host.paths, install_dir=str(etcd_binaries())))
+    host = replace(host, client_certificate=files if is_configured else None)
+    with run_etcd(etcd_binaries() / "etcd", spell_with_equals(flags), tmp_path) as (pid, _):
+        script = f"{define_unit(pid)}{etcdctl_function(host, timeout=3 if code else 30)}run_etcdctl endpoint status"
+        output = Shell(host).run(script, check=False)
+    assert output.code == code, output.stderr
+    assert ("PRIVATE KEY" in get_host_kind(host).prelude_script() + script) == gets_key

@@ -40,6 +40,14 @@ def read_unit(argv: str, files: Mapping[str, str], *more_lines: str) -> MemberSe
         ("/etcd", {DROP_IN: "[Service]\nExecStart=\nExecStart=/etcd \\\n# a\n  --force-new-cluster"}, DROP_IN),
         ("/etcd", {DROP_IN: '[Service]\nEnvironment=A=b "ETCD_FORCE_NEW_CLUSTER=true"'}, DROP_IN),
         ("/etcd", {DROP_IN: "[Unit]\nDescription=without --force-new-cluster"}, ""),
+        ("/bin/flock /var/lib/etcd /bin/etcd --force-new-cluster", {}, UNIT),
+        ("/bin/start-db --force-new-cluster", {}, UNIT),
+        ("/etcd", {DROP_IN: "[Service]\nEnvironmentFile=/e/*.env", "/e/1.env": "ETCD_FORCE_NEW_CLUSTER=1"}, "/e/1.env"),
+        (
+            "/etcd",
+            {DROP_IN: "[Service]\nEnvironment=ETCD_FORCE_NEW_CLUSTER=1\nUnsetEnvironment=ETCD_FORCE_NEW_CLUSTER"},
+            "",
+        ),
         ("/bin/ionice -c2 -n0 /bin/etcd --force-new-cluster", {}, UNIT),
     ],
 )
@@ -64,6 +72,22 @@ def test_etcd_is_found_in_the_command_of_a_shell() -> None:
     assert member.next
     assert member.start
     assert (member.next.values, member.start.is_exact) == ({"ETCD_NAME": "a", "ETCD_MAX_WALS": "3"}, False)
+
+
+@pytest.mark.parametrize(
+    ("script", "shows_command"),
+    [
+        ("mkdir -p /var/lib/etcd && exec /bin/etcd --force-new-cluster", True),
+        ("chown etcd /data; ionice -c2 etcd --force-new-cluster; echo ended", True),
+        (". /etc/etcd/env; exec etcd --force-new-cluster", False),
+        ("etcd --name=$UNKNOWN --force-new-cluster", False),
+        ("etcd --advertise-client-urls=http://$(hostname -i):2379 --force-new-cluster", False),
+    ],
+)
+def test_what_only_a_shell_can_complete_is_unknown_but_for_force_new_cluster(script: str, shows_command: bool) -> None:
+    member = read_unit(f"/bin/sh -c {script}", {UNIT: f'[Service]\nExecStart=/bin/sh -c "{script}"'})
+    assert member.start
+    assert (member.start.shows_command, member.find_forcing_file(), member.next_problem) == (shows_command, UNIT, "")
 
 
 def test_a_script_is_expected_to_start_etcd_as_it_has_before() -> None:

@@ -159,10 +159,6 @@ class HostKind(ABC):
     def etcdctl_words(self) -> tuple[str, ...]:
         """Return the command line of etcdctl for the member's own endpoint, with a certificate that it accepts."""
 
-    def prepare_etcdctl_script(self) -> str:
-        """Return the commands that have to come before :meth:`etcdctl_words`; they may contain a private key."""
-        return ""
-
     @abstractmethod
     def read_key_pair_script(self, port: MemberPort) -> str:
         """Print a certificate and its key with which one can connect to this port of the member."""

@@ -16,7 +16,6 @@ from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.hosts.kinds.base import MEMBER_SETTINGS_FUNCTIONS, HostKind, MemberPort
 from tasks.machines.hosts.service_logs import REPORT_FUNCTIONS
 from tasks.machines.hosts.settings import exchange
-from tasks.machines.hosts.settings.client_choice import read_configured_key_pair
 from tasks.machines.hosts.settings.sources import SOURCE_FUNCTIONS
 from tasks.machines.ssh.scripts import DURABLE_FUNCTIONS, FileWrite, load_script, shell_assignments
 
@@ -121,11 +120,6 @@ class OtherSetupHost(HostKind):
     def etcdctl_words(self) -> tuple[str, ...]:
         """A shell function that finds an etcdctl, and gives it a certificate that the member accepts."""
         return "member_etcdctl", f"--endpoints={self.host.client_url}"
-
-    def prepare_etcdctl_script(self) -> str:
-        """Require the settings, and offer the cluster file's client certificate."""
-        pair, ca = read_configured_key_pair(self.host)
-        return shell_assignments(etcd_configured_pair=pair, etcd_configured_ca=ca) + self.require_settings_script()
 
     def read_key_pair_script(self, port: MemberPort) -> str:
         """The one with which the member itself is a client of that port."""

@@ -14,7 +14,8 @@
 : "${etcd_peer_port?}" "${etcd_join_unit?}"
 # What the worker has read; see ../settings/exchange.py.
 : "${etcd_checksums?}" "${etcd_running_paths?}" "${etcd_next_paths?}" "${etcd_running_settings?}" "${etcd_next_settings?}"
-: "${etcd_uses_configured?}" "${etcd_login_doubt?}" "${etcd_has_own_tls?}" "${etcd_join_variables?}" "${etcd_join_config?}"
+: "${etcd_configured_pair?}" "${etcd_configured_ca?}"
+: "${etcd_login_doubt?}" "${etcd_has_own_tls?}" "${etcd_join_variables?}" "${etcd_join_config?}"
 
 # Replaces the function of privileges.sh. If etcd runs as root, its files are root's, whoever owns their directory; that
 # user can already make etcd write anywhere.
@@ -148,7 +149,7 @@ read_etcd_key_pair() {
 
 # etcdctl for the running member, after require_settings; the first argument is --endpoints. It logs in with the cluster
 # file's certificate ($etcd_configured_pair), or with the one that the member itself uses as a client: see
-# ../settings/client_choice.py. Exit code 126: the member was expected to refuse that, and the request has failed.
+# ../settings/client_choice.py. Exit code 126: the member was expected to refuse that, and answers nothing.
 member_etcdctl() (
   etcd_find
   if [ "$etcd_pid" = 0 ]; then echo "etcd is not running" >&2; return 1; fi
@@ -158,11 +159,14 @@ member_etcdctl() (
     return 127
   }
   case $1 in --endpoints=http://*) run_trusted "$etcd_ctl" "$@"; return ;; esac
-  if [ -z "$etcd_uses_configured" ] || [ -z "${etcd_configured_pair-}" ]; then
+  if [ -z "$etcd_configured_pair" ]; then
     code=0
     call_with_key_pair '' "$@" || code=$?
-    if [ "$code" != 0 ] && [ -n "$etcd_login_doubt" ]; then echo "==refused== $etcd_login_doubt" >&2; return 126; fi
-    return "$code"
+    [ "$code" != 0 ] && [ -n "$etcd_login_doubt" ] || return "$code"
+    # The process may have loaded another CA than its file has now. The status needs no quorum.
+    ! call_with_key_pair '' "$1" --dial-timeout=2s --command-timeout=2s endpoint status >/dev/null 2>&1 || return "$code"
+    echo "==refused== $etcd_login_doubt" >&2
+    return 126
   fi
   code=0
   { errors=$(call_with_key_pair "$etcd_configured_pair" "$@" 2>&1 >&7) || code=$?; } 7>&1
@@ -186,7 +190,7 @@ call_with_key_pair() (
   rm -r -- "$copies"
   read_etcd_files ETCD_TRUSTED_CA_FILE ETCD_CERT_FILE >&4 4>&- 5>&- || [ -n "$pair" ] || return 126
   if [ -n "$pair" ]; then
-    printf '%s\n' "${etcd_configured_ca-}" >&4
+    printf '%s\n' "$etcd_configured_ca" >&4
     printf '%s\n' "$pair" >&5
   else
     read_etcd_key_pair ETCD >&5 4>&- 5>&- || return 126

@@ -7,11 +7,17 @@ CA than that of the clients. The cluster file's ``client_certificate`` is made f
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 from tasks.base.config.cluster import Host
 from tasks.machines.hosts.settings.reader import StartSettings, is_setting_true
-lazy from tasks.machines.pki.certificates import certificate_usages, is_chain_trusted, parse_pem_certificates
+lazy from tasks.machines.pki.certificates import (
+    certificate_sans,
+    certificate_usages,
+    is_chain_trusted,
+    parse_pem_certificates,
+)
 
 #: What to do if a member accepts no certificate that we have.
 CLIENT_CERTIFICATE_REMEDY = (
@@ -46,10 +52,10 @@ def read_configured_certificate(host: Host) -> bytes:
     files = host.client_certificate
     pem = _read_file(files.cert) if files and files.key and _read_file(files.key) else b""
     try:
-        expiry = min(certificate.not_valid_after_utc for certificate in parse_pem_certificates(pem)) if pem else None
+        chain, now = parse_pem_certificates(pem) if pem else (), datetime.now(UTC)
     except ValueError:
         return b""
-    return pem if expiry and expiry > datetime.now(UTC) else b""
+    return pem if all(item.not_valid_before_utc <= now < item.not_valid_after_utc for item in chain) else b""
 
 
 def read_configured_key_pair(host: Host) -> tuple[str, str]:
@@ -81,20 +87,28 @@ def choose_client_certificate(settings: StartSettings, files: Mapping[str, bytes
         # With a CA for clients, etcd requires a certificate even without client-cert-auth.
         may_ask = ca_path or settings.problem or is_setting_true(settings.values.get("ETCD_CLIENT_CERT_AUTH"))
         return ClientChoice(uses_configured=bool(may_ask and configured))
-    objection = _find_objection(own, ca, ca_path) if own else ""
-    uses_configured = bool(configured) and not _find_objection(configured, ca, ca_path)
+    objection = _find_objection(own, ca, settings) if own else ""
+    uses_configured = bool(configured) and not _find_objection(configured, ca, settings)
+    if own and not objection and "ETCD_CLIENT_CRL_FILE" in settings.words:  # the configured one may be revoked
+        uses_configured = False
     if uses_configured or not objection:
         return ClientChoice(uses_configured, accepts_own=not objection)
-    other = _find_objection(configured, ca, ca_path) if configured else "is not set, or not valid"
+    other = _find_objection(configured, ca, settings) if configured else "is not set, or not valid"
     return ClientChoice(doubt=f"the member's own certificate {own_path} {objection}, and client_certificate {other}")
 
 
-def _find_objection(pem: bytes, ca: bytes, ca_path: str) -> str:
+def _find_objection(pem: bytes, ca: bytes, settings: StartSettings) -> str:
     """Why etcd would refuse a client with this certificate, apart from its dates; empty if it would not."""
     try:
-        if "client" not in certificate_usages(parse_pem_certificates(pem)[0]):
-            return "is not for clients (clientAuth)"
+        certificate = parse_pem_certificates(pem)[0]
         parse_pem_certificates(ca)
     except ValueError:
         return ""  # the process still has what it has loaded; damaged files have their own findings
-    return "" if is_chain_trusted(pem, ca) else f"is not from the CA for clients, {ca_path}"
+    if "client" not in certificate_usages(certificate):
+        return "is not for clients (clientAuth)"
+    allowed_names = settings.values.get("ETCD_CLIENT_CERT_ALLOWED_HOSTNAME", "").lower()
+    names = certificate_sans(certificate)
+    if allowed_names and not any(fnmatchcase(allowed, name) for allowed in allowed_names.split(",") for name in names):
+        return "has no name that client-cert-allowed-hostname allows"
+    is_trusted = is_chain_trusted(pem, ca)
+    return "" if is_trusted else f"is not from the CA for clients, {settings.get_path('ETCD_TRUSTED_CA_FILE')}"

@@ -17,6 +17,7 @@ from tasks.machines.hosts.settings.client_choice import (
     choose_client_certificate,
     list_certificate_paths,
     read_configured_certificate,
+    read_configured_key_pair,
 )
 from tasks.machines.hosts.settings.joining import render_join_settings
 from tasks.machines.hosts.settings.reader import StartSettings, is_setting_true
@@ -37,7 +38,7 @@ _NOTHING_READ = _Reading(
     dict.fromkeys(
         (
             *("etcd_checksums", "etcd_running_paths", "etcd_next_paths", "etcd_running_settings", "etcd_next_settings"),
-            *("etcd_uses_configured", "etcd_login_doubt", "etcd_has_own_tls", "etcd_pod_user", "etcd_pod_version"),
+            *("etcd_login_doubt", "etcd_has_own_tls", "etcd_pod_user", "etcd_pod_version"),
             *("etcd_accepts_own_pair", "etcd_join_variables", "etcd_join_config"),
         ),
         "",
@@ -48,7 +49,9 @@ _readings: dict[Host, _Reading] = {}
 
 def known_settings_script(host: Host) -> str:
     """Return the assignments that ``other_setup.sh`` needs. They may have secrets."""
-    return shell_assignments(**_readings.get(host, _NOTHING_READ).values)
+    pair, ca = read_configured_key_pair(host) if uses_configured_certificate(host) else ("", "")
+    values = _readings.get(host, _NOTHING_READ).values
+    return shell_assignments(**values, etcd_configured_pair=pair, etcd_configured_ca=ca)
 
 
 def uses_configured_certificate(host: Host) -> bool:
@@ -84,7 +87,6 @@ def _read_sources(host: Host, lines: FactLines) -> _Reading:
         ),
         "etcd_running_settings": _format_paths(running),
         "etcd_next_settings": _format_paths(member.next),
-        "etcd_uses_configured": "yes" if choice.uses_configured else "",
         "etcd_accepts_own_pair": "yes" if choice.accepts_own else "",
         "etcd_login_doubt": choice.doubt,
         "etcd_has_own_tls": "yes" if running and _has_self_made_certificate(running) else "",

@@ -5,7 +5,8 @@ import re
 import shlex
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import islice, takewhile
+from itertools import groupby, islice
+from pathlib import PurePosixPath
 from typing import Any
 
 import yaml
@@ -17,9 +18,14 @@ from tasks.machines.hosts.settings.reader import Invocation, Word
 _ASSIGNMENT = re.compile(r"([A-Za-z_][A-Za-z0-9_]*)=(.*)", re.DOTALL)
 _WHOLE_VARIABLE = re.compile(r"\$([A-Za-z_][A-Za-z0-9_]*)")
 _UNIT_VARIABLE = re.compile(r"\$\$|\$\{([A-Za-z_][A-Za-z0-9_]*)\}")
-_SHELL_VARIABLE = re.compile(r"\$\{?([A-Za-z_][A-Za-z0-9_]*)\}?")
+_SHELL_EXPANSION = re.compile(r"\$\{?([A-Za-z_][A-Za-z0-9_]*)\}?|\$\([^)]*\)|`[^`]*`")
 _POD_VARIABLE = re.compile(r"\$\(([A-Za-z_][A-Za-z0-9_]*)\)")
-_SHELL_OPERATOR = re.compile(r"[0-9]?[;&|<>].*")
+_SHELL_OPERATOR = re.compile(r"[;&|()]+")
+_REDIRECTION = re.compile(r"\s[0-9&]?(>>?|<)&?\s*[^\s;&|]+")
+#: Stands for what only the shell knows when it starts etcd.
+_UNKNOWN = "\0"
+#: Programs that run the rest of their arguments, with the same variables.
+_LAUNCHERS = ("env", "nice", "ionice", "taskset", "chrt", "numactl", "flock", "setpriv", "runuser", "nohup", "stdbuf")
 
 
 @dataclass(frozen=True)
@@ -30,12 +36,14 @@ class PlannedStart:
         shows_command: Whether the arguments of etcd are known; a script may hide them.
         is_exact: Whether it starts etcd itself, with nothing that only the moment of the start decides.
         settings_files: The unit's files with variables.
+        unread_words: If it does not show them, all words of the command; any of them may reach etcd.
     """
 
     invocation: Invocation
     shows_command: bool
     is_exact: bool
     settings_files: tuple[str, ...] = ()
+    unread_words: tuple[Word, ...] = field(default=(), repr=False)
 
 
 @dataclass
@@ -46,6 +54,7 @@ class UnitDefinition:
     variables: dict[str, Word] = field(default_factory=dict, repr=False)
     settings_files: list[str] = field(default_factory=list)
     directory: str = "/"
+    unset_names: list[str] = field(default_factory=list, repr=False)  # each may be followed by = and a value
 
 
 def _split_words(text: str) -> list[str]:
@@ -71,6 +80,8 @@ def parse_unit_files(files: Mapping[str, str]) -> UnitDefinition:
                     unit.variables = unit.variables | _parse_assignments(_split_words(value), path) if value else {}
                 case "EnvironmentFile":
                     unit.settings_files = [*unit.settings_files, value.removeprefix("-")] if value else []
+                case "UnsetEnvironment":
+                    unit.unset_names = [*unit.unset_names, *_split_words(value)] if value else []
                 case "WorkingDirectory":
                     unit.directory = value.removeprefix("-") or "/"
     return unit
@@ -113,7 +124,8 @@ def parse_loaded_unit(properties: str, written: UnitDefinition) -> UnitDefinitio
     for name in variables.keys() & written.variables.keys():
         variables[name] = variables[name]._replace(origin=written.variables[name].origin)
     files = [value.partition(" (ignore_errors=")[0] for key, value in pairs if key == "EnvironmentFiles" and value]
-    return UnitDefinition(command, variables, files, values.get("WorkingDirectory", "").lstrip("!-") or "/")
+    directory = values.get("WorkingDirectory", "").lstrip("!-") or "/"
+    return UnitDefinition(command, variables, files, directory, _split_words(values.get("UnsetEnvironment", "")))
 
 
 def plan_unit_start(unit: UnitDefinition, files: Mapping[str, str]) -> PlannedStart:
@@ -123,8 +135,12 @@ def plan_unit_start(unit: UnitDefinition, files: Mapping[str, str]) -> PlannedSt
         files: The files with variables, by path. They override the unit's own variables (systemd.exec(5)).
     """
     variables = dict(unit.variables)
-    for path in unit.settings_files:
-        variables |= {name: Word(text, path) for name, text in parse_env_file(files.get(path, "")).items()}
+    for pattern in unit.settings_files:
+        for path in sorted(path for path in files if PurePosixPath(path).full_match(pattern)):
+            variables |= {name: Word(text, path) for name, text in parse_env_file(files[path]).items()}
+    variables = {
+        name: word for name, word in variables.items() if {name, f"{name}={word.text}"}.isdisjoint(unit.unset_names)
+    }
     command = [expanded for word in unit.command for expanded in _expand_unit_word(word, variables)]
     start = _find_etcd(command, variables, unit.directory)
     uses_runtime_variables = any("_DIRECTORY" in word.text for word in unit.command)  # such as $STATE_DIRECTORY
@@ -145,26 +161,51 @@ def _find_etcd(command: Sequence[Word], variables: Mapping[str, Word], directory
     """Find etcd in a command that may start it through a shell, or a program such as ``env`` or ``ionice``."""
     if command and posixpath.basename(command[0].text) == "etcd":
         return PlannedStart(Invocation(tuple(command[1:]), variables, directory), shows_command=True, is_exact=True)
-    words = list(_expand_shell_scripts(command, variables))
-    for index, word in enumerate(words):
-        previous = words[index - 1].text if index else ""
-        is_operand = previous == "cd" or previous in ("-u", "-g", "--user", "--name") or "=" in word.text
-        if posixpath.basename(word.text) == "etcd" and not is_operand:
-            arguments = takewhile(lambda argument: not _SHELL_OPERATOR.fullmatch(argument.text), words[index + 1 :])
-            assigned = _parse_assignments((earlier.text for earlier in words[:index]), word.origin)
-            invocation = Invocation(tuple(arguments), {**variables, **assigned}, directory)
-            return PlannedStart(invocation, shows_command=True, is_exact=False)
-    return PlannedStart(Invocation((), variables, directory), shows_command=False, is_exact=False)
+    words = _expand_shell_script(command, variables)
+    for is_operator, group in groupby(words, lambda word: bool(_SHELL_OPERATOR.fullmatch(word.text))):
+        simple_command = [] if is_operator else list(group)
+        if simple_command and simple_command[0].text in (".", "source", "export", "set"):
+            break  # it may set any variable
+        index = _find_program([word.text for word in simple_command])
+        if index is None:
+            continue
+        arguments = simple_command[index + 1 :]
+        assigned = _parse_assignments((word.text for word in simple_command[:index]), simple_command[index].origin)
+        settings = (*arguments, *(word for name, word in assigned.items() if name.startswith("ETCD_")))
+        if any(_UNKNOWN in word.text for word in settings):
+            break
+        invocation = Invocation(tuple(arguments), {**variables, **assigned}, directory)
+        return PlannedStart(invocation, shows_command=True, is_exact=False)
+    invocation = Invocation((), variables, directory)
+    return PlannedStart(invocation, shows_command=False, is_exact=False, unread_words=tuple(words))
 
 
-def _expand_shell_scripts(command: Sequence[Word], variables: Mapping[str, Word]) -> Iterator[Word]:
-    """Replace the argument of ``-c`` with its words."""
-    for previous, word in zip([Word(""), *command], command, strict=False):
-        if re.fullmatch(r"-[a-z]*c[a-z]*", previous.text):
-            script = _SHELL_VARIABLE.sub(lambda found: variables.get(found[1], Word("")).text, word.text)
-            yield from (Word(text, word.origin) for text in _split_words(script.replace("\\\n", " ")))
-        else:
-            yield word
+def _find_program(words: Sequence[str]) -> int | None:
+    """Return the position of etcd in a simple command; None if that runs something else, whatever names it has."""
+    first = next((index for index, word in enumerate(words) if word != "exec" and not _ASSIGNMENT.fullmatch(word)), 0)
+    if not words or posixpath.basename(words[first]) not in _LAUNCHERS:
+        return first if words and posixpath.basename(words[first]) == "etcd" else None
+    for index in range(first + 1, len(words)):
+        is_operand = words[index - 1] in ("-u", "-g", "--user", "--group") or "=" in words[index]
+        has_only_flags = index + 1 == len(words) or words[index + 1].startswith("-")
+        if posixpath.basename(words[index]) == "etcd" and has_only_flags and not is_operand:
+            return index
+    return None
+
+
+def _expand_shell_script(command: Sequence[Word], variables: Mapping[str, Word]) -> Sequence[Word]:
+    """Return the words and operators of the script after ``sh -c``; for any other command, its own words."""
+    for shell, option, word in zip(command, command[1:], command[2:], strict=False):
+        if posixpath.basename(shell.text) in ("sh", "bash", "dash") and re.fullmatch(r"-[a-z]*c[a-z]*", option.text):
+            script = _SHELL_EXPANSION.sub(lambda found: variables.get(found[1], Word(_UNKNOWN)).text, word.text)
+            script = _REDIRECTION.sub("", script.replace("\\\n", " ")).replace("\n", ";")
+            lexer = shlex.shlex(script, posix=True, punctuation_chars=True)
+            lexer.whitespace_split, lexer.commenters = True, ""
+            try:
+                return [Word(text, word.origin) for text in lexer]
+            except ValueError:  # a quote is not closed
+                return [Word(text, word.origin) for text in (_UNKNOWN, *script.split())]
+    return command
 
 
 @dataclass(frozen=True)

@@ -98,6 +98,30 @@ _IGNORED_KEYS = frozenset(
 _KEY = re.compile(r"[a-z][a-z0-9-]*")
 #: A file has these in nanoseconds; their flags need a unit.
 _DURATION_KEY = re.compile(r"grpc-keepalive-.*|.*-(check-time|duration|(batch|sleep|notify)-interval)")
+#: What the usual keys have to be, in each version. For a text, etcd also takes a number or a switch.
+_TYPES_OF_KEYS: tuple[tuple[re.Pattern[str], tuple[type, ...], str], ...] = (
+    (
+        re.compile(
+            r"force-new-cluster|pre-vote|strict-reconfig-check|enable-(pprof|log-rotation)|client-cert-auth|auto-tls"
+        ),
+        (bool,),
+        "true or false, without quotes",
+    ),
+    (
+        re.compile(
+            r"heartbeat-interval|election-timeout|snapshot-count|(quota-backend|max-request)-bytes|max-(wals|txn-ops)"
+            r"|grpc-keepalive-(min-time|interval|timeout)"
+        ),
+        (int,),
+        "a whole number, without quotes or a unit",
+    ),
+    (re.compile(r"log-outputs|cipher-suites"), (list,), "a list"),
+    (
+        re.compile(r"(listen-(peer|client|metrics)|advertise-client|initial-advertise-peer)-urls|initial-cluster"),
+        (str, int, float, bool),
+        "one text, with commas",
+    ),
+)
 
 
 def is_secret_setting(name: str) -> bool:
@@ -222,7 +246,21 @@ def _load_document(path: str, content: bytes) -> tuple[dict[str, Any], str]:
     except (yaml.YAMLError, ValueError, TypeError, RecursionError) as error:
         mark = getattr(error, "problem_mark", None)
         return {}, f"{path} is no valid YAML" + (f" (line {mark.line + 1})" if mark else "")
-    return (_fold_keys(document), "") if isinstance(document, dict) else ({}, f"{path} has no keys")
+    if not isinstance(document, dict):
+        return {}, f"{path} has no keys"
+    document = _fold_keys(document)
+    return document, next((f"in {path}, {key} has to be {noun}" for key, noun in _list_wrong_types(document)), "")
+
+
+def _list_wrong_types(document: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield each key whose value etcd can't decode, and what it has to be."""
+    sections = (document.get(name) for name in _FLAGS_BY_SECTION)
+    nested = (pair for section in sections if isinstance(section, dict) for pair in _fold_keys(section).items())
+    pairs = [pair for pair in document.items() if pair[0] not in _IGNORED_KEYS]
+    for key, value in (*pairs, *(pair for pair in nested if pair[0] in _COMMON_KEYS)):
+        for pattern, types, noun in _TYPES_OF_KEYS:
+            if value is not None and pattern.fullmatch(key) and type(value) not in types:
+                yield key, noun
 
 
 def _fold_keys(mapping: Mapping[Any, Any]) -> dict[str, Any]:

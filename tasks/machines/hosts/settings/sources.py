@@ -55,7 +55,24 @@ class MemberSettings:
             if settings and word and is_setting_true(word.text):
                 origin = self.find_host_path(word.origin) if word.origin == settings.config_file else word.origin
                 return origin or "the script that has started etcd"
+        for word in self.start.unread_words if self.start else ():
+            name, _, text = word.text.partition("=")
+            alone = read_settings(Invocation((word,), {name: Word(text)}), {})
+            if is_setting_true(alone.values.get("ETCD_FORCE_NEW_CLUSTER")):
+                return word.origin
         return ""
+
+    @property
+    def next_problem(self) -> str:
+        """Why etcd would refuse the settings of its next start; empty unless that is certain."""
+        if self.next is None or self.start is None:
+            return ""
+        path = self.next.config_file
+        # Such a file may be in the image of a pod, or exist only while the unit runs.
+        is_out_of_sight = path.startswith("/run/") or bool(self.pod and not self.pod.host_path(path))
+        if path and is_out_of_sight and not self.next_files.get(path):
+            return ""
+        return self.next.problem if self.start.shows_command or path else ""
 
 
 def parse_member_settings(lines: FactLines, without_file: str = "") -> MemberSettings:

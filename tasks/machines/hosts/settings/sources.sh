@@ -14,15 +14,15 @@ print_process_sources() {
 # Argument: a unit. systemd does not notice a new directory of drop-ins before its next reload.
 print_unit_sources() (
   properties=$(systemctl show -p FragmentPath -p DropInPaths -p ExecStart -p Environment -p EnvironmentFiles \
-    -p WorkingDirectory -- "$1" 2>/dev/null) || exit 0
+    -p UnsetEnvironment -p WorkingDirectory -- "$1" 2>/dev/null) || exit 0
   # The rest of that line changes with each start.
   printf '%s\n' "$properties" | sed 's/ ; start_time=.*//' | print_source unit_properties "$1"
   printf '%s\n' "$properties" | {
     while IFS='=' read -r name value; do
-      # shellcheck disable=SC2086 # paths, separated by spaces
+      # shellcheck disable=SC2086 # paths, separated by spaces; or one pattern
       case $name in
         FragmentPath | DropInPaths) printf '%s\n' $value ;;
-        EnvironmentFiles) printf '%s\n' "${value% (ignore_errors=*}" ;;
+        EnvironmentFiles) (IFS='' value=${value% (ignore_errors=*}; printf '%s\n' $value) ;;
       esac
     done
     printf '%s\n' "/etc/systemd/system/$1.d"/*.conf
