@@ -164,7 +164,10 @@ member_etcdctl() (
     call_with_key_pair '' "$@" || code=$?
     [ "$code" != 0 ] && [ -n "$etcd_login_doubt" ] || return "$code"
     # The process may have loaded another CA than its file has now. The status needs no quorum.
-    ! call_with_key_pair '' "$1" --dial-timeout=2s --command-timeout=2s endpoint status >/dev/null 2>&1 || return "$code"
+    case $* in
+      *'endpoint status'*) ;;
+      *) ! call_with_key_pair '' "$1" --dial-timeout=2s --command-timeout=2s endpoint status >/dev/null 2>&1 || return "$code" ;;
+    esac
     echo "==refused== $etcd_login_doubt" >&2
     return 126
   fi
