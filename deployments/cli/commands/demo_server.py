@@ -53,12 +53,14 @@ class DemoServer:
             EtcdFlowsError: The server does not name it.
         """
         user, _, password = self.auth_file.read_text().strip().partition(":")
-        url = f"{self.url}/api/artifacts/{OVERVIEW_PAGE_KEY}/latest"
+        # GET /artifacts/KEY/latest returns the id of the key's collection, which has no page.
+        url, query = f"{self.url}/api/artifacts/latest/filter", {"artifacts": {"key": {"any_": [OVERVIEW_PAGE_KEY]}}}
         try:
-            page = httpx.get(url, auth=(user, password), trust_env=False, timeout=60).raise_for_status().json()
-        except httpx.HTTPError as error:
+            response = httpx.post(url, json=query, auth=(user, password), trust_env=False, timeout=60)
+            (page,) = response.raise_for_status().json()
+        except (httpx.HTTPError, ValueError) as error:
             raise EtcdFlowsError("the demo's Prefect server does not respond", remedy=f"see {self.log}") from error
-        return format_ui_link(self.url, format_artifact_page(page["id"]))
+        return format_ui_link(self.url, format_artifact_page(page["latest_id"]))
 
     def wait(self, message: str | None = None) -> None:
         """Wait until the server has printed a message; without one, until Ctrl-C.
