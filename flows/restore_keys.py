@@ -133,7 +133,7 @@ def apply_saved_plan(cluster: Cluster, digest: str, options: RestoreKeys) -> Key
     """The second run: apply a saved plan under the cluster's lock."""
     key_plan = load_key_plan(key_plans_dir(cluster.pki), digest)
     header = key_plan.header
-    check_confirmation(cluster, options.confirm)
+    check_confirmation(cluster, options.confirm, is_plan_saved=bool(options.apply))
     if header.cluster != cluster.name:
         raise InputError(f"plan {key_plan.short} is for {header.cluster!r}", remedy="create a plan for this cluster")
     if not key_plan.write_count:

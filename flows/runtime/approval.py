@@ -61,26 +61,23 @@ def confirmation_expiry_reason() -> str:
     return late and f"the confirmation has expired: this run found no worker until {late} after it was due"
 
 
-def check_confirmation(cluster: Cluster, confirm: str) -> None:
-    """Refuse unless the cluster's name was given as confirmation, and that is still valid."""
+def check_confirmation(cluster: Cluster, confirm: str, *, is_plan_saved: bool = False) -> None:
+    """Refuse unless the cluster's name was given as confirmation, and that is still valid.
+
+    Args:
+        is_plan_saved: Whether the run applies a plan that an earlier run has shown, and so takes no ``--plan``.
+    """
+    review = Message() if is_plan_saved else Message("review the plan (", Options("--plan"), "), then ")
+    confirmation = Options("--confirm", cluster.name)
     if confirm != cluster.name:
         problem = f"the confirmation is {confirm!r}" if confirm else "the confirmation is missing"
         raise NotConfirmed(
             f"{problem}; expected the cluster's name, {cluster.name!r}",
-            remedy=Message(
-                "review the plan (", Options("--plan"), "), then run again with ", Options("--confirm", cluster.name)
-            ),
+            remedy=Message(review, "run again with ", confirmation),
         )
     if expired := confirmation_expiry_reason():
         raise NotConfirmed(
-            expired,
-            remedy=Message(
-                "review the plan (",
-                Options("--plan"),
-                "), then start a new run with ",
-                Options("--confirm", cluster.name),
-                ", instead of a retry",
-            ),
+            expired, remedy=Message(review, "start a new run with ", confirmation, ", instead of a retry")
         )
 
 

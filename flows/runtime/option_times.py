@@ -42,8 +42,8 @@ def _list_selector_times(options: FlowOptions) -> Iterator[tuple[str, str]]:
             if looks_like_time(selector):
                 raise InputError(
                     f"{selector!r} is a time, which can select a snapshot in two ways",
-                    remedy=f"write 'before {selector}' for the last snapshot before it, or 'at {selector}' for the "
-                    "state at that time",
+                    remedy=f"for the snapshot that is listed with this time, give its id; otherwise, write 'before "
+                    f"{selector}' for the last snapshot before it, or 'at {selector}' for the state at that time",
                 )
             if word == "before" or (word == "at" and not text.lstrip().startswith("revision")):
                 yield text, f"{word} {{}}"

@@ -1,6 +1,7 @@
 """Wrong values and combinations, generated from the declarations, end as the user's mistake in every form."""
 
 import itertools
+import re
 from collections.abc import Iterator
 from importlib import import_module
 from typing import Any, get_args, get_origin
@@ -8,12 +9,15 @@ from typing import Any, get_args, get_origin
 import pytest
 
 from flows.declarations import FLOWS
-from flows.declarations.backups import DisasterRestore, RestoreKeys
+from flows.declarations.backups import DisasterRestore, RestoreDrill, RestoreKeys, VerifySnapshots
 from flows.declarations.clusters import BootstrapCluster
+from flows.declarations.deployments import DEFAULT_WORK_POOL
 from flows.declarations.options import FlowOption, FlowOptions
 from flows.runtime.cluster_flow import get_direct_flow
+from flows.runtime.prefect.advice import DeployedCluster
 from flows.runtime.prefect.flow import format_flow_run_name
 from flows.runtime.prefect.form_input import read_form_options
+from tasks.base.messages import Options
 from tasks.base.output.report import FlowFailed
 from tasks.errors import EtcdFlowsError, InputError, Refused
 from tests.support.prefect.demo_site import CLUSTER, DemoSite, create_demo_cluster
@@ -59,13 +63,18 @@ def list_text_options(declaration: type[FlowOptions]) -> list[FlowOption]:
     return [option for option in options if option.type in (str, tuple[str, ...]) and option.name not in FREE_TEXTS]
 
 
-def submit_form(declaration: type[FlowOptions], values: dict[str, Any]) -> str:
-    """Run a flow as a worker does; return what is wrong with its end, or nothing."""
+def run_form(declaration: type[FlowOptions], values: dict[str, Any]) -> Any:
+    """Run a flow as a worker does, and return its report."""
     module_name = declaration.flow.module_name
     flow = get_direct_flow(getattr(import_module(f"flows.{module_name}"), module_name))
+    return flow.run(CLUSTER, read_form_options(declaration, values))
+
+
+def submit_form(declaration: type[FlowOptions], values: dict[str, Any]) -> str:
+    """Run a flow; return what is wrong with its end, or nothing."""
     with FormRun() as run:
         try:
-            flow.run(CLUSTER, read_form_options(declaration, values))
+            run_form(declaration, values)
         except EtcdFlowsError as error:
             is_finding = isinstance(error, FlowFailed) and declaration.flow.name == "preflight-cluster"
             if error.exit_code not in (InputError.exit_code, Refused.exit_code) and not is_finding:
@@ -110,11 +119,51 @@ def test_any_two_sources_of_data_are_no_failure_and_call_nobody(declaration: typ
     assert [problem for values in forms if (problem := submit_form(declaration, values))] == []
 
 
+@pytest.mark.usefixtures("site")
+@pytest.mark.parametrize("declaration", [RestoreDrill, VerifySnapshots, RestoreKeys])
+def test_a_wrong_scratch_directory_is_bad_input(declaration: type[FlowOptions]) -> None:
+    values = {"snapshot": "latest", "prefixes": ["/"]} if declaration is RestoreKeys else {}
+    with FormRun() as run, pytest.raises(InputError, match="no directory can be created in /dev/null/scratch"):
+        run_form(declaration, values | {"scratch": "/dev/null/scratch"})
+    assert run.events == []
+
+
+def test_the_advice_for_all_keys_restores_them_when_it_is_typed_as_it_stands(site: DemoSite) -> None:
+    site.write_keys("deleted")
+    site.run("snapshot-backup", CLUSTER)
+    site.run("etcdctl", CLUSTER, "--", "del", "/services/deleted")
+    deployed = DeployedCluster(CLUSTER, DEFAULT_WORK_POOL, "restore-keys")
+    typed_prefix = deployed.format_message(Options("--prefix", "")).partition(": ")[2]
+    with FormRun():
+        report = run_form(RestoreKeys, {"snapshot": "latest", "prefixes": [typed_prefix]})
+    values = {"apply": report.plan}
+    with FormRun(), pytest.raises(Refused) as refusal:
+        run_form(RestoreKeys, values)
+    advice = deployed.format_message(refusal.value.remedy or "")
+    assert advice == f"run again with Confirm: {CLUSTER}"
+    with FormRun():
+        run_form(RestoreKeys, values | {"confirm": CLUSTER})
+    assert "/services/deleted" in site.run("etcdctl", CLUSTER, "--", "get", "/services/deleted")
+
+
+def test_the_listed_time_of_a_snapshot_leads_to_that_snapshot(site: DemoSite) -> None:
+    site.run("snapshot-backup", CLUSTER, "--reason", "listed")
+    row = next(line for line in site.run("snapshots", "list", CLUSTER).splitlines() if line.endswith("listed"))
+    (listed_time,) = re.findall(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d", row)
+    with FormRun(), pytest.raises(InputError) as refusal:
+        run_form(RestoreDrill, {"snapshot": f"at {listed_time} UTC"})
+    advised_id = re.findall(r"specify ([\w-]+)", str(refusal.value.remedy))[0]
+    assert advised_id.endswith(row.split()[0])
+    with FormRun():
+        run_form(RestoreDrill, {"snapshot": advised_id})
+
+
 @pytest.mark.parametrize(
     ("pasted", "meant"),
     [
         ({"snapshot": " 'before 2026-11-24\u00a014:30 UTC'\n"}, {"snapshot": "before 2026-11-24 14:30 UTC"}),
         ({"namespaces": ["shop\u200b ", ""]}, {"namespaces": ("shop",)}),
+        ({"prefixes": ["''"], "keys": ["''"]}, {"prefixes": ("",), "keys": ("''",)}),
         ({"reason": '"a" or "b"'}, {"reason": '"a" or "b"'}),
         ({"prefixes": [" "], "keys": ["'a' "]}, {"prefixes": (" ",), "keys": ("'a' ",)}),
     ],

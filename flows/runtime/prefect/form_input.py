@@ -12,6 +12,8 @@ from tasks.errors import InputError
 _INVISIBLE_CHARACTERS = str.maketrans({"\u00a0": " ", "\u202f": " ", "\u200b": None, "\ufeff": None})
 #: Advice and help texts put values in quotes.
 _QUOTED = re.compile("[\"'`\u2018\u201c]([^\"'`\u2018\u2019\u201c\u201d]+)[\"'`\u2019\u201d]")
+#: How they write the empty prefix, which selects all keys. A prefix of two quotes needs ``escaped:``.
+_EMPTY_PREFIXES = ("''", '""')
 
 
 def read_form_options(options_class: type[FlowOptions], parameters: Mapping[str, Any]) -> FlowOptions:
@@ -26,6 +28,8 @@ def read_form_options(options_class: type[FlowOptions], parameters: Mapping[str,
     values = dict(parameters)
     for option in options_class.options():
         value = values.get(option.name)
+        if option.name == "prefixes" and isinstance(value, list):
+            values[option.name] = ["" if text in _EMPTY_PREFIXES else text for text in value]
         if option.is_exact or not isinstance(value, str | list):
             continue
         texts = [_trim(text) for text in ([value] if isinstance(value, str) else value)]

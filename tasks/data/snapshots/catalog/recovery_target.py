@@ -90,8 +90,11 @@ def last_stored_time_before(catalogs: Iterable[Catalog], entry: CatalogEntry, ta
     return max((state.as_of for state in same_cluster if state.revision <= target.revision), default=0.0)
 
 
-def _earlier_state_remedy(states: Iterable[CatalogEntry], target: RecoveryTarget) -> str:
+def _earlier_state_remedy(states: Sequence[CatalogEntry], target: RecoveryTarget) -> str:
     """Return the remedy for a recovery target whose state was not stored."""
+    # Lists show when a capture started, in whole seconds. Its data may be from after that time, so `at` can't use it.
+    if listed := [state for state in states if target.time and int(state.snapshot_time) == target.time]:
+        return f"to use the snapshot that is listed with that time, specify {listed[-1].id}"
     before = [
         state for state in states if (state.as_of < target.time if target.time else state.revision < target.revision)
     ]
