@@ -19,6 +19,9 @@ from flows.runtime.cluster_flow import cluster_flow
 from flows.runtime.inspection import inspect_health, judge_cluster, list_checks
 from flows.runtime.repair import prepare_repair
 from tasks.base.config.cluster import Cluster
+from tasks.base.run import current_run
+from tasks.data.cluster.new_hosts import list_future_members
+from tasks.health.verdict import Verdict
 
 # Some checks import other flows. Loaded now, those get the same form as this one; later, they would import Prefect.
 list_checks()
@@ -29,7 +32,21 @@ def check_cluster(cluster: Cluster, options: CheckCluster) -> CheckReport:
     with publish_check_failure(cluster):
         verdict = judge_cluster(inspect_health(cluster), deep=options.deep, accept=options.accept)
     verdict = publish_member_metrics(verdict)
-    publish_health(verdict, prepare_repair(verdict))
+    published = _judge_without_future_members(verdict, options)
+    publish_health(published, prepare_repair(published))
+    if published is not verdict:
+        current_run().has_told_fault = True  # the run fails for those hosts, and that is no incident either
     return CheckReport.from_findings(
         cluster.name, verdict.findings, verdict.advice, verdict.promises, verdict.minor_findings
     )
+
+
+def _judge_without_future_members(verdict: Verdict, options: CheckCluster) -> Verdict:
+    """Nobody is called for a host that is about to be added, and its diagnosis must not hide that of a member."""
+    observation = verdict.observation
+    future_names = list_future_members(observation.state, observation.catalogs) if observation.state else []
+    if not future_names:
+        return verdict
+    cluster = observation.cluster.with_only_hosts({host.name for host in observation.cluster.hosts} - {*future_names})
+    with publish_check_failure(cluster):
+        return judge_cluster(inspect_health(cluster), deep=options.deep, accept=options.accept)

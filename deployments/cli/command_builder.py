@@ -155,8 +155,11 @@ def build_flow_command(options_class: type[FlowOptions]) -> click.Command:
         )
 
     decorators: list[Callable[[Any], Any]] = [cluster_argument]
-    arguments = [option.name for option in options_class.options() if option.argument]
-    decorators += [click.argument(name, shell_complete=make_completer(name.upper())) for name in arguments]
+    decorators += [
+        click.argument(option.name, required=option.required, shell_complete=make_completer(option.name.upper()))
+        for option in options_class.options()
+        if option.argument
+    ]
     decorators += [
         _build_click_option(option) for option in options_class.options() if option.cli_flags and not option.argument
     ]

@@ -222,7 +222,8 @@ def build_parameter_schema(schema: Mapping[str, Any], deployment: DeploymentSpec
     if len(clusters) == 1:
         properties["cluster"]["default"] = clusters[0]
     if members and "member" in properties:
-        properties["member"]["enum"] = list(dict.fromkeys(members))
+        default = [] if "member" in schema.get("required", ()) else [""]
+        properties["member"]["enum"] = [*default, *dict.fromkeys(members)]
     if stores and "store" in properties and "from_cluster" not in properties:  # may be another cluster's store
         properties["store"]["enum"] = ["", *dict.fromkeys(stores)]
     if "snapshot" in properties:

@@ -23,6 +23,7 @@ from prefect.client.schemas.filters import FlowRunFilter
 from prefect.exceptions import PrefectException
 from prefect.types import KeyValueLabels
 
+from deployments.server.recorders import start_missing_recorders
 from deployments.server.registered import RegisteredDeployment, read_registered_deployments
 from deployments.server.specs import DEFAULT_QUEUE
 from flows.declarations.clusters import CheckCluster
@@ -33,6 +34,7 @@ from flows.runtime.prefect.message_queue import deliver_shared_messages, list_fi
 from flows.runtime.prefect.pauses import read_pause_end
 from flows.runtime.prefect.recorders import FAULT_SINCE_LABEL, SERVICE_TAG
 from flows.runtime.prefect.server_messages import queue_server_messages
+from flows.runtime.service_variables import load_service_variables
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.current_cluster import use_cluster
 from tasks.base.config.load import find_cluster_file
@@ -234,6 +236,9 @@ def run_watcher(pool: str) -> None:
         watcher = Watcher(client, pool)
         for _ in poll_for(NO_TIMEOUT, interval=PROBE_SECONDS):
             try:
+                load_service_variables()
                 watcher.run_round()
+                for name in start_missing_recorders(client, pool):
+                    _logger.warning("%s: continuous-backup started, since none was running", name)
             except (httpx.HTTPError, PrefectException) as error:
                 _logger.warning("Prefect's API can't be used (%s); trying again", type(error).__name__)

@@ -150,9 +150,9 @@ class DestroyCluster(FlowOptions):
 
 
 class AddMember(FlowOptions):
-    """Add a host from the cluster file to the running cluster.
+    """Add new hosts from the cluster file to the running cluster.
 
-    The new member gets its data from the others, which keep serving, and is promoted after catching up. If the run was
+    Each new member gets its data from the others, which keep serving, and is promoted after catching up. If the run was
     interrupted, run the same command again to resume it.
     """
 
@@ -160,15 +160,19 @@ class AddMember(FlowOptions):
         name="add-member",
         run_name="add {member} to {cluster}",
         section="Maintain",
-        examples=("prod-a etcd-04 --plan", "prod-a etcd-04 --confirm prod-a"),
+        examples=("prod-a --plan", "prod-a --confirm prod-a", "prod-a etcd-04 --confirm prod-a"),
         unfinished_work="the new member may not have joined yet",
     )
-    member: str = option("Name of the new member, as in the cluster file.", argument=True)
+    member: str = option("Name of the new member, as in the cluster file; by default all new hosts.", "", argument=True)
     confirm: str = confirm_option()
     accept: tuple[str, ...] = preflight_accept_option(Override.CURRENT_DATA, Override.NO_SAFETY_SNAPSHOT)
     plan_only: bool = plan_only_option()
     requested_by: str = requested_by_option("log of the run")
     reason: str = reason_option("log of the run")
+
+    def run_name(self, cluster_name: str) -> str:
+        """Name of the run, also without a member."""
+        return self.flow.run_name.format(cluster=cluster_name, member=self.member or "new hosts")
 
 
 class RemoveMember(FlowOptions):

@@ -258,7 +258,7 @@ class FlowOptions:
     def to_command(self, cluster: Cluster) -> Command:
         """Return the command that runs the flow again with these options."""
         arguments = [getattr(self, declared.name) for declared in self.options() if declared.argument]
-        return Command(self.flow.name, *arguments, *self.to_cli_args(), cluster=cluster)
+        return Command(self.flow.name, *filter(None, arguments), *self.to_cli_args(), cluster=cluster)
 
     @property
     def unfinished_work(self) -> str:

@@ -2,6 +2,8 @@
 
 from collections.abc import Iterator
 
+from pydantic import Field
+
 from flows.reports.common import MemberModel, PhaseTiming, PlanModel, PlannedReport, render_members, render_timings
 from tasks.base.config.cluster import Cluster, Host
 from tasks.base.copy_id import CopyId
@@ -19,6 +21,9 @@ class JoinReport(PlannedReport):
     """Output of add-member and replace-member."""
 
     member: str
+    new_members: list[str] = Field(default_factory=list)
+    """If add-member has got no name, all hosts that it adds, in order. The other fields are about the last one; in a
+    plan, about the first."""
     members: list[MemberModel]
     """The members that respond afterwards; empty if the plan was not applied."""
     phases: list[PhaseTiming]
@@ -68,7 +73,10 @@ class JoinReport(PlannedReport):
         if not self.applied:
             yield from super().render()
             return
-        yield Headline(f"{self.plan.cluster}: {self.member} is a full member now, after {self.seconds:.1f} s", "ok")
+        result = f"{self.member} is a full member now, after {self.seconds:.1f} s"
+        if len(self.new_members) > 1:
+            result = f"{', '.join(self.new_members)} are full members now"
+        yield Headline(f"{self.plan.cluster}: {result}", "ok")
         yield render_members(self.members)
         if self.previous_data_dir:
             yield from self._render_previous_data()

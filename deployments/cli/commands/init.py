@@ -41,7 +41,7 @@ from deployments.cli.ssh_login import SUDO_PASSWORD_REFERENCE, add_sudo_password
 from tasks.base.config.cluster import Cluster, Host
 from tasks.base.config.current_cluster import use_cluster
 from tasks.base.config.load import parse_cluster
-from tasks.base.config.snapshots import describe_store_urls, parse_store_location
+from tasks.base.config.snapshots import S3EndpointUrl, describe_store_urls, parse_store_location
 from tasks.base.config.values import ClusterName
 from tasks.base.local.git_ignore import add_to_gitignore
 from tasks.base.local.output_files import OutputFile, write_output_files
@@ -118,6 +118,12 @@ class InitReport(Report):
     help=f"Directory, {describe_store_urls(with_prefix=False)} for snapshots. Default: ask.",
 )
 @click.option(
+    "--endpoint",
+    default="",
+    metavar="URL",
+    help="URL of the S3 server for --backups s3://BUCKET. Default: $AWS_ENDPOINT_URL, or else AWS.",
+)
+@click.option(
     "--recipient",
     "recipients",
     multiple=True,
@@ -147,6 +153,7 @@ def run_init(
     hosts: tuple[str, ...],
     *,
     backups: str,
+    endpoint: str,
     recipients: tuple[str, ...],
     key_copied: bool,
     no_encryption: bool,
@@ -175,7 +182,7 @@ def run_init(
     backups = backups or click.prompt(
         f"Directory, {describe_store_urls(with_prefix=False)} for backups", default="~/backups", err=True
     )
-    parse_store_location(backups)  # refuses a URL of another kind before any host is asked
+    _use_endpoint(backups, endpoint)
     if not hosts:
         if kubernetes_keys:
             raise InputError("--kubernetes-keys needs the hosts of the control plane", remedy="name them, or omit it")
@@ -183,6 +190,20 @@ def run_init(
     if server_name:
         raise InputError("--server-name is for a cluster that is reached without SSH", remedy="omit it, or the hosts")
     return print_report(_init_from_hosts(name, file, configs, backups, kubernetes_keys, encryption), as_json=False)
+
+
+def _use_endpoint(backups: str, endpoint: str) -> None:
+    """Refuse a store or an endpoint before any host is asked. The file gets the endpoint from S3's variable."""
+    kind, _ = parse_store_location(backups) or ("", {})
+    if not endpoint:
+        return
+    if kind != "s3":
+        raise InputError("--endpoint is for an S3 server", remedy="add --backups s3://BUCKET, or omit --endpoint")
+    try:
+        os.environ["AWS_ENDPOINT_URL_S3"] = TypeAdapter(S3EndpointUrl).validate_python(endpoint)
+    except ValidationError:  # not shown: it may have a password
+        remedy = "give only the server's address, as in --endpoint https://s3.example.com"
+        raise InputError("--endpoint is not the URL of a server", state="nothing was written", remedy=remedy) from None
 
 
 def _check_cluster_name(name: str) -> None:

@@ -5,11 +5,12 @@ import shlex
 from collections.abc import Collection
 
 from tasks.base.config.cluster import Cluster
+from tasks.base.local.service_account import is_service_account
 from tasks.base.next_steps import NextStep
 from tasks.health.advice.evidence import Evidence
 from tasks.health.advice.model import Advice
 from tasks.health.advice.steps import describe_reasons, join_names, recheck_step
-from tasks.machines.ssh.host_keys import UntrustedHostKey
+from tasks.machines.ssh.host_keys import UntrustedHostKey, join_trust_commands
 
 
 def advise_on_untrusted_host_keys(evidence: Evidence) -> Advice | None:
@@ -42,7 +43,7 @@ def _describe_correction(cluster: Cluster, errors: Collection[UntrustedHostKey])
         return "; ".join(
             f"for {error.host}, {error.manual_correction}"
             if error.trust.pinned
-            else f"run `{error.known_hosts_command}`"
+            else f"run `{join_trust_commands([error.known_hosts_command])}`"
             for error in errors
         )
     if pin_errors:
@@ -50,9 +51,10 @@ def _describe_correction(cluster: Cluster, errors: Collection[UntrustedHostKey])
         replacements = dict.fromkeys(
             f"s|{str(error.trust.pinned).split()[1]}|{error.presented_key.line.split()[1]}|" for error in pin_errors
         )
-        commands.append(shlex.join(["sed", "-i.bak", ";".join(replacements), os.path.realpath(str(cluster.source))]))
+        words = ["sed", "-i.bak", ";".join(replacements), os.path.realpath(str(cluster.source))]
+        commands.append(shlex.join(["sudo", *words] if is_service_account() else words))
     task = "put the new keys into the cluster file (and later into its copies)" if pin_errors else "trust the keys"
-    return f"{task}: `{' && '.join(commands)}`"
+    return f"{task}: `{join_trust_commands(commands)}`"
 
 
 def _can_replace_pin(cluster: Cluster, error: UntrustedHostKey) -> bool:

@@ -17,8 +17,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tasks.base.config.cluster import bracket_ipv6
+from tasks.base.config.current_cluster import get_current_cluster
 from tasks.base.config.ssh_public_key import SshPublicKey, parse_ssh_public_key
 from tasks.base.local.file_locks import wait_for_lock
+from tasks.base.local.service_account import is_service_account
+from tasks.base.messages import NO_CLUSTER, Command
 from tasks.errors import AccessDenied, InputError
 
 
@@ -70,7 +73,9 @@ class UntrustedHostKey(AccessDenied):
             message += "; the host was reinstalled, or another machine is answering"
         else:
             message = f"{subject} is unknown: the host sent {received}, {trust.known_hosts} has none"
-        correction = self.manual_correction if trust.pinned else f"run `{self.known_hosts_command}`"
+        correction = (
+            self.manual_correction if trust.pinned else f"run `{join_trust_commands([self.known_hosts_command])}`"
+        )
         remedy = f"compare the fingerprint with `{self.fingerprint_command}` on the host's console; if it is right, "
         remedy += correction if expected_keys else f"{correction}; or trust first use: ssh.host_keys: accept-new"
         super().__init__(message, host=trust.host, state="nothing was sent to the host", remedy=remedy)
@@ -87,15 +92,28 @@ class UntrustedHostKey(AccessDenied):
 
     @property
     def known_hosts_command(self) -> str:
-        """The command that makes it the host's key in known_hosts. It needs no connection, and so no jump host."""
+        """The command that makes it the host's key in known_hosts. It needs no connection, and so no jump host.
+
+        The service's file is not the operator's to write: the service gets the key from theirs.
+        """
         file, name = self.trust.known_hosts, self.trust.known_hosts_name
+        line = shlex.quote(f"{name} {self.presented_key.line}")
+        if is_service_account():
+            removal = ["touch ~/.ssh/known_hosts", f"ssh-keygen -R {shlex.quote(name)}"] if self.has_changed else []
+            return " && ".join(["mkdir -p -m 700 ~/.ssh", *removal, f"echo {line} >> ~/.ssh/known_hosts"])
         commands = []
         if not file.parent.is_dir():  # as for a user who has never used ssh
             commands.append(shlex.join(["mkdir", "-p", "-m", "700", str(file.parent)]))
         if self.has_changed:
             commands.append(shlex.join(["ssh-keygen", "-R", name, "-f", str(file)]))
-        commands.append(f"echo {shlex.quote(f'{name} {self.presented_key.line}')} >> {shlex.quote(str(file))}")
+        commands.append(f"echo {line} >> {shlex.quote(str(file))}")
         return " && ".join(commands)
+
+
+def join_trust_commands(commands: Sequence[str]) -> str:
+    """Return one command line; for the service, it ends with the handover of the keys, and of access to those hosts."""
+    handover = Command("service install", cluster=get_current_cluster() or NO_CLUSTER)
+    return " && ".join([*commands, str(handover)] if is_service_account() else commands)
 
 
 def parse_known_hosts(text: str, host_name: str) -> KnownHostKeys:
