@@ -129,19 +129,16 @@ def close_failed_cursors() -> None:
     Cursor._execute = execute_or_close  # type: ignore[method-assign,assignment]
 
 
-#: Seconds for a process to stop when its parent is gone. Then it is killed, with the runs that it has started.
+#: Seconds for a process to stop when its parent is gone. Then its process group is killed.
 ORPHAN_STOP_SECONDS = 10
-#: Python code that ends a process with its parent. A request is not enough, since a worker waits for its runs.
+#: Python code that ends a process with its parent. A request is not enough, since it may hang.
 #: Prefect's worker stops by sending itself SIGINT, which a shell has made its background jobs ignore.
 _END_WITH_PARENT_CODE = f"""
-import os, signal, sys, threading, time
+import os, signal, subprocess, sys, threading, time
 def end_with(parent_id):
     while os.getppid() == parent_id:
         time.sleep(0.5)
-    if not os.fork():
-        os.closerange(0, os.sysconf("SC_OPEN_MAX"))  # the next server needs the port
-        time.sleep({ORPHAN_STOP_SECONDS})
-        os.killpg(0, signal.SIGKILL)
+    subprocess.Popen(["/bin/sh", "-c", "sleep {ORPHAN_STOP_SECONDS}; kill -s KILL 0"])
     os.kill(os.getpid(), signal.SIGTERM)
 signal.signal(signal.SIGINT, signal.default_int_handler)
 threading.Thread(target=end_with, args=(int(sys.argv.pop(1)),), daemon=True).start()

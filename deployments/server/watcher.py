@@ -21,6 +21,7 @@ import httpx
 from prefect.client.orchestration import SyncPrefectClient, get_client
 from prefect.client.schemas.filters import FlowRunFilter
 from prefect.exceptions import PrefectException
+from prefect.logging.configuration import setup_logging
 from prefect.types import KeyValueLabels
 
 from deployments.server.recorders import start_missing_recorders
@@ -232,6 +233,7 @@ def run_watcher(pool: str) -> None:
 
     SSH is used only for members whose client ports can't be reached, and its connections stay open.
     """
+    setup_logging()  # or the lines of its log have no time
     with get_client(sync_client=True) as client:
         watcher = Watcher(client, pool)
         for _ in poll_for(NO_TIMEOUT, interval=PROBE_SECONDS):

@@ -1,4 +1,4 @@
-"""The children of `serve` and their runs end when it is killed, or they would keep calling the heartbeat."""
+"""The children of `serve` end when it is killed, or they would keep calling the heartbeat."""
 
 import os
 import signal
@@ -11,7 +11,7 @@ import pytest
 
 pytestmark = pytest.mark.component
 
-#: As Prefect's worker: on SIGTERM it sends itself SIGINT. Its run would last, and has its standard output, too.
+#: As Prefect's worker: on SIGTERM it sends itself SIGINT. Its own child would last, and has its standard output, too.
 WORKER = """
 import subprocess
 subprocess.Popen(["sleep", "600"])
@@ -32,7 +32,7 @@ subprocess.run(child_python_command({WORKER!r}, pathlib.Path(sys.argv[1])), star
 """
 
 
-def test_a_child_is_asked_to_stop_and_then_killed_with_its_runs(tmp_path: Path) -> None:
+def test_a_child_is_asked_to_stop_and_then_killed_with_its_group(tmp_path: Path) -> None:
     with subprocess.Popen([sys.executable, "-c", SERVE, tmp_path], stdout=subprocess.PIPE, text=True) as serve:
         assert serve.stdout
         worker_id = int(serve.stdout.readline())
