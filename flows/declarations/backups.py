@@ -434,5 +434,5 @@ class PruneDataDirs(FlowOptions):
         minimum=0,
     )
     confirm: str = confirm_option("nothing is removed")
-    accept: tuple[str, ...] = accept_option(Override.NO_SAFETY_SNAPSHOT)
+    accept: tuple[str, ...] = accept_option(Override.NO_SAFETY_SNAPSHOT, Override.EARLIER_SETTINGS)
     plan_only: bool = plan_only_option("Show what would be removed.")

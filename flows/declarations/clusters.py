@@ -120,7 +120,7 @@ class AdoptCluster(FlowOptions):
         unfinished_work="some members may still have their previous setup",
     )
     confirm: str = confirm_option()
-    accept: tuple[str, ...] = accept_option(Override.NO_SAFETY_SNAPSHOT)
+    accept: tuple[str, ...] = accept_option(Override.NO_SAFETY_SNAPSHOT, Override.EARLIER_SETTINGS)
     plan_only: bool = plan_only_option()
 
 
@@ -145,7 +145,7 @@ class DestroyCluster(FlowOptions):
         "file has a store and members are still running.",
         False,
     )
-    accept: tuple[str, ...] = accept_option(Override.NO_SAFETY_SNAPSHOT, Override.NO_RESTART)
+    accept: tuple[str, ...] = accept_option(Override.NO_SAFETY_SNAPSHOT, Override.NO_RESTART, Override.EARLIER_SETTINGS)
     plan_only: bool = plan_only_option()
 
 
@@ -191,7 +191,7 @@ class RemoveMember(FlowOptions):
     )
     member: str = option("Name of the member in the cluster file.", argument=True)
     confirm: str = confirm_option()
-    accept: tuple[str, ...] = accept_option(Override.CURRENT_DATA)
+    accept: tuple[str, ...] = accept_option(Override.CURRENT_DATA, Override.EARLIER_SETTINGS)
     plan_only: bool = plan_only_option()
 
 

@@ -19,7 +19,7 @@ lazy from prefect import Flow
 from flows.declarations.options import FlowOptions
 from flows.runtime.approval_model import ApprovalNeeded
 from flows.runtime.load import load_flow_cluster
-from flows.runtime.needed_sections import list_needed_sections
+from flows.runtime.needed_sections import FLOWS_THAT_ACCEPT, list_needed_sections
 from flows.runtime.notifications import announce_report, notify_at_end
 from flows.runtime.option_times import check_option_times
 from flows.runtime.prefect.blocks import read_secret_block
@@ -92,6 +92,7 @@ class DirectFlow[OptionsT: FlowOptions, ReportT: Report]:
         current_run().trusted_signers = getattr(options, "trust_signers", ())
         current_run().only_store = getattr(options, "store", "")
         current_run().unchecked_sections = list_needed_sections(options)
+        current_run().can_accept_file = options.flow.name in FLOWS_THAT_ACCEPT
         with report_slow_steps():
             try:
                 loaded_cluster = load_flow_cluster(cluster, options)

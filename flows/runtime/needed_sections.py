@@ -4,6 +4,8 @@ from flows.declarations.options import FlowOptions
 from tasks.base.config.setting_history import RESTART_HOOKS
 from tasks.base.overrides import Override
 
+#: These can accept an outdated file for one run, since their cluster may be too broken to record a confirmation.
+FLOWS_THAT_ACCEPT = ("adopt-cluster", "destroy-cluster", "prune-data-dirs", "remove-member")
 #: For a flow that is not listed below, such as one that removes a member or data.
 _WHOLE_FILE = ("",)
 _SECTIONS_BY_FLOW: dict[str, tuple[str, ...]] = {

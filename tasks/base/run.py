@@ -179,6 +179,7 @@ class Run:
         is_plan_only: Whether it only shows a plan, and so must not even record what it has seen.
         trusted_signers: Fingerprints of the signers whose data the operator trusts for this run only.
         unchecked_sections: Those of the cluster file that must not be outdated; None once that is checked, or if never.
+        can_accept_file: Whether its flow has ``--accept earlier-settings``, which omits that check.
         only_store: The name of the store that the operator has chosen as its source; empty for all.
         has_ui: Whether what it publishes is shown in Prefect's UI.
         url: Its page in Prefect's UI; empty if there is none.
@@ -201,6 +202,7 @@ class Run:
     is_plan_only = False
     trusted_signers: tuple[str, ...] = ()
     unchecked_sections: tuple[str, ...] | None = None
+    can_accept_file = False
     only_store = ""
     has_ui = False
     url = ""

@@ -6,8 +6,9 @@ from dataclasses import replace
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.setting_history import FileStatus, SettingHistory
-from tasks.base.messages import Message
+from tasks.base.messages import Message, Options
 from tasks.base.output.progress import emit
+from tasks.base.overrides import Override
 from tasks.base.run import current_run
 from tasks.data.cluster.present_settings import list_replaced_settings
 from tasks.data.cluster.state import ClusterState
@@ -60,7 +61,10 @@ def check_file_is_current(cluster: Cluster, *sections: str) -> None:
     """
     status = cluster.file_status
     if status.is_outdated_in(*sections):
-        raise Refused(status.describe(), state="nothing was changed", remedy=advise_on_outdated_file(cluster, status))
+        remedy = advise_on_outdated_file(cluster, status)
+        if current_run().can_accept_file:
+            remedy = Message(remedy, "; or, for this run only, add ", Options("--accept", Override.EARLIER_SETTINGS))
+        raise Refused(status.describe(), state="nothing was changed", remedy=remedy)
     warn_if_outdated(cluster)
 
 

@@ -18,6 +18,7 @@ from flows.declarations.options import FlowOptions
 from flows.runtime import outdated_file
 from flows.runtime.apply import apply_plan
 from flows.runtime.cluster_flow import DirectFlow
+from flows.runtime.needed_sections import FLOWS_THAT_ACCEPT
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.setting_history import SettingHistory
 from tasks.base.run import Run
@@ -186,6 +187,17 @@ def test_a_flow_that_inspects_no_host_is_refused_before_its_first_change(
 
     with pytest.raises(Refused, match="the cluster file is outdated"):
         DirectFlow(DestroyCluster, forget_to_inspect)("prod-a", DestroyCluster(**NO_OPTIONS))
+
+
+@pytest.mark.parametrize("flow", FLOWS_THAT_ACCEPT)
+def test_the_option_that_a_refusal_names_lets_the_flow_run(
+    flow: str, new_hosts: Callable[..., SimulatedHosts], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site = OutdatedSite(*list_file_pairs("etcd.quota")[0], new_hosts(), tmp_path, monkeypatch)
+    options = dict(RUNS)[flow]
+    assert "add --accept earlier-settings" in str(plan_or_refuse(site, flow, options))
+    accept = (*options.get("accept", ()), "earlier-settings")
+    assert site.plan(flow, site.earlier, **options | {"accept": accept}).plan.flow == flow
 
 
 def test_all_flows_with_a_plan_are_tried() -> None:
