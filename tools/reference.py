@@ -226,7 +226,7 @@ def _index() -> str:
     rows = [(f"[{declaration.flow.name}]({declaration.flow.name}.md)", _summary(declaration)) for declaration in FLOWS]
     head = (
         "# The flows\n\nEach flow is a command and a deployment. You can start it from the command line, from a form "
-        "in Prefect's UI, or through the API.\n\n"
+        "in Prefect's UI, through the API, or with `etcd-flows trigger FLOW CLUSTER -p PARAMETER=VALUE`.\n\n"
     )
     return f"{head}{as_markdown_rows(('flow', 'does'), rows)}\n"
 
@@ -264,9 +264,6 @@ def _usage(declaration: type[FlowOptions]) -> Iterator[str]:
         sentences = [f"In Prefect, the cluster prod-a has the {deployment}; each cluster has its own."]
     else:
         sentences = [f"In Prefect, all clusters share the {deployment}; the parameter `cluster` selects one."]
-    sentences.append(
-        f"Start it in the UI, through the API, or with `etcd-flows trigger {name} CLUSTER -p PARAMETER=VALUE`."
-    )
     if cron := declaration.flow.schedule(_example()):
         sentences.append(f"It also runs on [a schedule](../automation.md#change-the-schedule), such as `{cron}`.")
     if daily_parameters := declaration.flow.daily_parameters:
