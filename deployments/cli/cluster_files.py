@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 
 from deployments.cli.output import print_message
-from deployments.service.layout import INSTALLED_COMMAND, is_service_file
+from deployments.service.layout import INSTALLED_COMMAND, belongs_to_service
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.current_cluster import use_cluster
 from tasks.base.config.load import FOREIGN_FILE_HINT, load_cluster
@@ -33,7 +33,7 @@ def cluster_file_directories(environ: Mapping[str, str]) -> list[Path]:
 
 @cache
 def _warn_once(file: Path, problem: str) -> None:
-    hint = "" if is_service_file(file) else f"; {FOREIGN_FILE_HINT}"
+    hint = "" if belongs_to_service(file) else f"; {FOREIGN_FILE_HINT}"
     text = f"warning: {file} is ignored, since {problem}{hint}"
     print_message(replace_unprintable(text), "warning", stderr=True)
 
@@ -51,7 +51,7 @@ def list_cluster_files(directories: Iterable[Path], on_foreign: Callable[[Path, 
     files = [file for file in files if file.parent != _EXAMPLES_DIRECTORY or file.stem not in _EXAMPLE_NAMES]
     trusted_files = list[Path]()
     for file in files:
-        if is_service_file(file) and INSTALLED_COMMAND.exists() and not is_service_account():
+        if INSTALLED_COMMAND.exists() and belongs_to_service(file) and not is_service_account():
             on_foreign(file, "it belongs to the service: name it, or use sudo")
         elif problem := describe_foreign_control(file):
             on_foreign(file, problem)

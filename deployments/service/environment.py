@@ -7,59 +7,98 @@ from collections.abc import Iterator, Mapping
 from functools import partial
 from pathlib import Path
 
+from deployments.service.differences import (
+    S3_LOGIN_VARIABLES,
+    find_changed_secrets,
+    list_named_variables,
+    list_store_login_variables,
+    read_shell_variables,
+)
 from deployments.service.handover import Handover, plan_release_copy
 from deployments.service.layout import SECRETS_FILE, SERVICE_HOME, is_hidden_from_unit
-from deployments.service.system import ServiceStep, get_service_account, read_service_file, write_root_file
+from deployments.service.system import (
+    ServiceStep,
+    get_service_account,
+    read_service_file,
+    write_root_file,
+    write_service_readable_file,
+)
+from tasks.base.config.cluster import Cluster
 from tasks.base.config.release import RELEASES_VARIABLE, default_release_source
-from tasks.base.config.secrets import SecretRef
 from tasks.base.proxy import PROXY_VARIABLES
 from tasks.errors import InputError, Refused
-from tasks.machines.hosts.env_file import render_env_file
+from tasks.machines.hosts.env_file import parse_env_file, render_env_file
 
 #: The variables that libraries read by themselves.
 _SITE_VARIABLES = (*PROXY_VARIABLES, "no_proxy", "NO_PROXY", "SSL_CERT_FILE", "SSL_CERT_DIR")
 _S3_VARIABLES = ("AWS_CA_BUNDLE", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_REGION", "AWS_DEFAULT_REGION")
-_S3_LOGIN_VARIABLES = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_PROFILE")
-_AZURE_LOGIN_VARIABLES = ("AZURE_TENANT_ID", "AZURE_CLIENT_ID", "AZURE_CLIENT_SECRET")
 #: The files with AWS profiles: the variable that names each, and what is in front of a profile's name there.
 _AWS_FILES = {"credentials": ("AWS_SHARED_CREDENTIALS_FILE", ""), "config": ("AWS_CONFIG_FILE", "profile ")}
 
 
-def collect_variables(handover: Handover, service_environ: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables that the cluster needs and the service lacks, and plan the copies of what they name.
+def collect_variables(
+    handover: Handover, cluster: Cluster, service_environ: Mapping[str, str], *, has_new_stores: bool
+) -> dict[str, str]:
+    """Return the variables that the service gets from the operator's shell, and plan the copies of what they name.
+
+    A secret replaces the service's value. Other variables are only added, since each user has their own.
+
+    Args:
+        cluster: As the service will read it.
 
     Raises:
-        InputError: A secret is not set.
         Refused: The service has another value for a new cluster's variable; or credentials would expire.
     """
-    values = handover.source.list_values()
-    secrets = {
-        value.name
-        for key, value in values
-        if isinstance(value, SecretRef) and value.kind == "env" and key not in handover.edits
-    }
-    names = secrets | handover.source.list_variables()
-    if not handover.is_service_file:
-        names |= _list_store_variables(handover)
-    variables = {name: os.environ[name] for name in sorted(names - {"HOME"}) if os.environ.get(name)}
+    shell = read_shell_variables()
+    secrets = find_changed_secrets(cluster, shell, service_environ)
+    handover.missing_secrets += sorted(list_named_variables(cluster) - shell.keys() - service_environ.keys())
+    _check_credentials_last(handover, secrets, shell)
+    names = handover.source.list_variables() - {"HOME"}
+    if has_new_stores and any(store.s3 for store in cluster.snapshots.stores):
+        names.update(_S3_VARIABLES)
+    for profile in _list_profiles(cluster, {**service_environ, **shell}, has_new_stores=has_new_stores):
+        handover.preparations += _plan_aws_profile(handover, profile, ())
+    if has_new_stores and "AWS_ACCESS_KEY_ID" in list_store_login_variables(cluster):
+        names.add("AWS_PROFILE")
+    variables = {name: os.environ[name] for name in sorted(names) if os.environ.get(name)}
     if handover.is_new:
-        _check_variables(secrets, variables, service_environ)
+        _check_no_value_differs(variables | secrets, service_environ)
         variables |= {name: os.environ[name] for name in _SITE_VARIABLES if os.environ.get(name)}
         if (source := default_release_source(os.environ)) != "official":
             variables[RELEASES_VARIABLE] = _make_source_readable(handover, source)
-    return {name: value for name, value in variables.items() if name not in service_environ}
+    return {name: value for name, value in variables.items() if name not in service_environ} | secrets
 
 
-def _check_variables(secrets: set[str], variables: Mapping[str, str], service_environ: Mapping[str, str]) -> None:
-    if missing := sorted(secrets - variables.keys() - service_environ.keys()):
-        raise InputError(
-            f"the cluster file needs {', '.join(missing)} from the environment",
-            remedy="export that, and run this again without sudo, which drops variables; the command calls sudo itself",
-        )
+def _check_no_value_differs(variables: Mapping[str, str], service_environ: Mapping[str, str]) -> None:
     if different := [name for name, value in variables.items() if service_environ.get(name, value) != value]:
         raise Refused(
             f"the service has another value for {', '.join(different)}, which its other clusters may need",
             remedy=f"give this cluster's variable another name, or correct it in {SECRETS_FILE}",
+        )
+
+
+def _check_credentials_last(handover: Handover, secrets: Mapping[str, str], shell: Mapping[str, str]) -> None:
+    """A token in a file that the service reads itself is fine: something else renews that."""
+    is_token_needed = shell.keys() & {"AWS_SESSION_TOKEN", "AWS_SECURITY_TOKEN"}
+    if is_token_needed and {shell.get(name) for name in S3_LOGIN_VARIABLES} & {*secrets.values()}:
+        raise _temporary_credentials_error("they have a session token")
+    for store in handover.cluster.snapshots.stores:
+        token = store.s3.session_token if store.s3 else None
+        if token and (token.name in secrets or Path(token.name) in handover.origin.copied_files.values()):
+            raise _temporary_credentials_error(f"the store {store.name} has a session token")
+
+
+def check_no_secret_is_missing(handover: Handover) -> None:
+    """Refuse with all variables and files that the cluster file names, and that nobody has.
+
+    Raises:
+        InputError: There are some.
+    """
+    if handover.missing_secrets:
+        raise InputError(
+            f"the cluster file needs {', '.join(dict.fromkeys(handover.missing_secrets))}",
+            state="nothing was changed",
+            remedy="export each variable, put each file there, and run this again",
         )
 
 
@@ -70,24 +109,12 @@ def _make_source_readable(handover: Handover, source: str) -> str:
     return str(plan_release_copy(handover, path))
 
 
-def _list_store_variables(handover: Handover) -> set[str]:
-    names = set[str]()
-    for store in handover.cluster.snapshots.stores:
-        if store.azure and not store.azure.account_key and not store.azure.sas_token:
-            names.update(_AZURE_LOGIN_VARIABLES)
-        if not store.s3:
-            continue
-        names.update(_S3_VARIABLES)
-        if store.s3.access_key:
-            continue
-        if not store.s3.profile:
-            names.update(_S3_LOGIN_VARIABLES)
-        if store.s3.profile or not os.environ.get("AWS_ACCESS_KEY_ID"):
-            profile = store.s3.profile or os.environ.get("AWS_PROFILE") or "default"
-            handover.preparations += _plan_aws_profile(handover, profile, ())
-        elif os.environ.get("AWS_SESSION_TOKEN"):
-            raise _temporary_credentials_error("AWS_SESSION_TOKEN")
-    return names
+def _list_profiles(cluster: Cluster, environ: Mapping[str, str], *, has_new_stores: bool) -> set[str]:
+    """Later, the operator's default profile is no business of the service's, which may use the machine's role."""
+    profiles = {store.s3.profile for store in cluster.snapshots.stores if store.s3 and not store.s3.access_key}
+    if None in profiles and has_new_stores and not environ.get("AWS_ACCESS_KEY_ID"):
+        profiles.add(environ.get("AWS_PROFILE") or "default")
+    return {profile for profile in profiles if profile}
 
 
 def _plan_aws_profile(handover: Handover, profile: str, dependents: tuple[str, ...]) -> Iterator[ServiceStep]:
@@ -135,12 +162,13 @@ def _add_aws_profile(path: Path, section: str, settings: Mapping[str, str]) -> N
 def _temporary_credentials_error(source: str) -> Refused:
     return Refused(
         f"the credentials for S3 are temporary ({source}), so scheduled backups would fail once they expire",
-        remedy="run this with an access key that is meant for backups, or with none if this machine has a role",
+        remedy="run this with an access key that is meant for backups; or with none, if the service has one, or this "
+        "machine has a role",
     )
 
 
-def plan_variables(variables: Mapping[str, str]) -> Iterator[ServiceStep]:
-    """Add variables to the service's file; its other lines stay as they are.
+def plan_variables(variables: Mapping[str, str], service_environ: Mapping[str, str]) -> Iterator[ServiceStep]:
+    """Add variables to the service's file, or replace them; its other lines stay as they are.
 
     Raises:
         InputError: A value has several lines.
@@ -150,10 +178,23 @@ def plan_variables(variables: Mapping[str, str]) -> Iterator[ServiceStep]:
             remedy = "put the secret into a file, and name that in the cluster file as `file:PATH`"
             raise InputError(f"{name} has line breaks or control characters, which a unit can't pass on", remedy=remedy)
     if variables:
-        lines = render_env_file(variables.items()).encode()
-        yield ServiceStep(f"add {', '.join(variables)} to {SECRETS_FILE}", partial(_append_variables, lines))
+        changes = ", ".join(f"{'replace' if name in service_environ else 'add'} {name}" for name in variables)
+        is_replacing = bool(variables.keys() & service_environ.keys())
+        previous = f"; keep the present file as {SECRETS_FILE.name}.previous" if is_replacing else ""
+        write = partial(_write_variables, dict(variables), keeps_previous=is_replacing)
+        yield ServiceStep(f"in {SECRETS_FILE}: {changes}{previous}", write)
 
 
-def _append_variables(lines: bytes) -> None:
-    previous = SECRETS_FILE.read_bytes().rstrip(b"\n") if SECRETS_FILE.exists() else b""
-    write_root_file(SECRETS_FILE, previous + b"\n" + lines if previous else lines, 0o600)
+def _write_variables(variables: Mapping[str, str], *, keeps_previous: bool) -> None:
+    previous = SECRETS_FILE.read_text("utf-8-sig") if SECRETS_FILE.exists() else ""
+    if keeps_previous:  # it may have the only copy of the CA's passphrase
+        write_root_file(Path(f"{SECRETS_FILE}.previous"), previous.encode(), 0o600)
+    write_service_readable_file(SECRETS_FILE, set_variables(previous, variables).encode(), 0o640)
+
+
+def set_variables(text: str, variables: Mapping[str, str]) -> str:
+    """Return an environment file with other values; without the previous ones if each has a line of its own. Pure."""
+    lines, added = text.splitlines(), render_env_file(variables.items())
+    shorter = "".join(f"{line}\n" for line in lines if line.partition("=")[0].strip() not in variables) + added
+    is_equivalent = parse_env_file(shorter) == parse_env_file(text) | dict(variables)
+    return shorter if is_equivalent else f"{text}\n{added}"

@@ -1,4 +1,4 @@
-"""Finds the paths and variables that a cluster file names, and replaces single values in its text. Pure.
+"""Finds the paths and variables that a cluster file names, and edits single values in its text. Pure.
 
 The rest of the text stays as it is, with its comments.
 """
@@ -46,7 +46,7 @@ class ClusterText:
     def __init__(self, text: str, context: PathContext) -> None:
         self.text = text
         reader = YamlReader(ProblemCollector("", text), context.environ, is_verbatim_key)
-        self._data, self._context = reader.read(cast(yaml.Node, yaml.compose(text, YamlLoader))), context
+        self._data, self.context = reader.read(cast(yaml.Node, yaml.compose(text, YamlLoader))), context
         self._places = reader.places
         self._scalars = [
             _Scalar(token.value, token.style, token.start_mark.index, token.end_mark.index)
@@ -56,7 +56,7 @@ class ClusterText:
 
     def list_values(self) -> Iterator[tuple[KeyPath, object]]:
         """Yield each value that is written in the file, validated, with its key."""
-        model = ClusterFile.model_validate(self._data, context=self._context)
+        model = ClusterFile.model_validate(self._data, context=self.context)
         return ((key, value) for key, value in _walk_values(model, ()) if self._has_value(key))
 
     def list_paths(self) -> Iterator[NamedPath]:
@@ -72,6 +72,21 @@ class ClusterText:
     def list_variables(self) -> set[str]:
         """Return the names in ``${NAME}``."""
         return {name for token in self._scalars for name in re.findall(r"(?<!\$)\$\{(\w+)", token.value)}
+
+    def list_keys(self) -> list[KeyPath]:
+        """Return the keys in the file, also those whose value is null."""
+        return [key for key in self._places if key]
+
+    def name_key(self, key: KeyPath) -> tuple[object, ...]:
+        """Return a key with the names of entries in place of their numbers, which differ between two files."""
+        data, parts = self._data, list[object]()
+        for part in key:
+            try:
+                data = data[part]
+            except LookupError, TypeError:
+                return key
+            parts.append(data.get("name", part) if isinstance(part, int) and isinstance(data, dict) else part)
+        return tuple(parts)
 
     def _has_value(self, key: KeyPath) -> bool:
         data = self._data
@@ -105,6 +120,17 @@ class ClusterText:
             line_break = "\n" if token.style in ("|", ">") else ""  # such a value includes it
             text = text[: token.start] + tokens[token] + line_break + text[token.end :]
         return text
+
+    def append_item(self, key: KeyPath, value: str, comment: str) -> str:
+        """Return the text with one more value in a list of single values that is not empty."""
+        numbers = [place[-1] for place in self._places if place[:-1] == key]
+        last = self._find_scalar((*key, max(numbers)))
+        line_start = self.text.rfind("\n", 0, last.start) + 1
+        if not (dash := re.match(r" *- +(?![\[ ])", self.text[line_start : last.start + 1])):
+            return f'{self.text[: last.end]}, "{value}"{self.text[last.end :]}'
+        line_end = last.end + len(re.split(r"[\r\n]", self.text[last.end :], maxsplit=1)[0])
+        line_break = "\r\n" if "\r\n" in self.text else "\n"
+        return f"{self.text[:line_end]}{line_break}{dash[0]}{value}   # {comment}{self.text[line_end:]}"
 
 
 def _walk_values(value: object, key: KeyPath) -> Iterator[tuple[KeyPath, object]]:

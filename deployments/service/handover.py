@@ -1,12 +1,13 @@
-"""Hands a user's cluster over to the service, so that there is one cluster file and one state afterwards.
+"""Hands a user's cluster over to the service, which afterwards has the one state, and the file that counts.
 
-* The cluster file moves to the service's directory, and a link takes its place. A private file stays private.
+* The cluster file is copied to the service's directory, and stays where it is, as in a checkout. A private file stays
+  private. A file that was handed over already changes nothing, and none undoes later changes without a confirmation.
 * The state directory moves to the service's home. So do backups that the unit can't see; others get a new owner.
 * Keys and certificates that the file names are copied: the user keeps the age key. SSH keys are not: the service gets
   its own (:mod:`deployments.service.access`).
 
-A value in the file is edited only if it would mean something else to the service. Originals are removed last, and the
-link is the very last: until then, the next run plans the same again.
+A value in the copy is edited only if it would mean something else to the service. Originals are removed last: until
+then, the next run plans the same again.
 """
 
 import hashlib
@@ -16,6 +17,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
+from deployments.service.confirmation import Proposal
+from deployments.service.differences import is_copy_outdated, list_changed_files
 from deployments.service.file_values import ClusterText, NamedPath
 from deployments.service.layout import (
     CLUSTERS_DIR,
@@ -25,15 +28,16 @@ from deployments.service.layout import (
     is_hidden_from_unit,
     is_private_file,
     is_service_file,
+    origin_path,
 )
-from deployments.service.origin import EditedValue, Origin, origin_path, read_origin
+from deployments.service.origin import EditedValue, Origin, read_origin
 from deployments.service.system import (
     Account,
     ServiceStep,
     get_service_account,
-    replace_with_link,
     run_system_program,
     write_root_file,
+    write_service_readable_file,
 )
 from deployments.service.transfer import (
     Place,
@@ -51,10 +55,10 @@ from tasks.base.config.values import PathContext
 from tasks.base.config.yaml_reader import format_yaml_value
 from tasks.base.local.service_account import ACCOUNT_NAME
 from tasks.base.local.state_dir import make_private_dir
+from tasks.base.messages import Wording
 from tasks.errors import EtcdFlowsError, InputError, Refused
 from tasks.machines.hosts.unit_text import quote_unit_word
 
-SERVICE_SSH_KEY = SERVICE_HOME / ".ssh/id_ed25519"
 _SERVICE_PATHS = PathContext(CLUSTERS_DIR, {"HOME": str(SERVICE_HOME)})
 #: Keys for which the service uses its defaults.
 _DEFAULT_KEYS = (("ssh", "known_hosts"), ("ssh", "key_passphrase"), ("release", "cache"), ("pki", "state_dir"))
@@ -66,18 +70,27 @@ class Handover:
     """The plan for one cluster.
 
     Attributes:
-        file: The cluster file as the operator has it; in the service's directory if it was handed over before.
+        file: The cluster file that the service is to have; its own if the operator has brought no other version.
+        content: The bytes of that file. ``source`` and ``cluster`` may be newer: from a backup, or with a signing key.
+        proposal: What needs a confirmation.
+        missing_secrets: Variables and files that neither the operator nor the service has.
         preparations: Steps that nothing uses yet.
         cleanups: Steps that remove the originals, once the service has the cluster file.
     """
 
     operator: Account
     file: Path
+    content: bytes
     cluster: Cluster
     source: ClusterText
     origin: Origin
     is_new: bool  # whether the service has never had this cluster
     is_private: bool  # whether some users may not read the file
+    is_from_store: bool = False  # whether `source` is the file in a backup
+    gets_state: bool = False  # whether a preparation adds to the operator's state directory
+    proposal: Proposal = field(default_factory=Proposal)
+    missing_secrets: list[str] = field(default_factory=list)
+    notes: list[Wording] = field(default_factory=list)
     edits: dict[KeyPath, str] = field(default_factory=dict)
     preparations: list[ServiceStep] = field(default_factory=list)
     cleanups: list[ServiceStep] = field(default_factory=list)
@@ -97,30 +110,85 @@ class Handover:
         """The cluster file as the service needs it."""
         return self.source.replace_values(self.edits).encode()
 
+    @property
+    def is_from_first_user(self) -> bool:
+        """Whether this is a file of the user whose state the service gets. A colleague's own state stays theirs."""
+        return not self.is_service_file and self.origin.uid == self.operator.uid
+
+    @property
+    def service_state_dir(self) -> Path:
+        """The state directory of the service."""
+        if self.is_service_file:
+            return self.cluster.pki.state_dir
+        return _SERVICE_PATHS.state_home / "etcd-flows" / self.cluster.name
+
+    @property
+    def ssh_key(self) -> Path | None:
+        """The key with which the operator logs in to the members; None for the agent and the default ones."""
+        if not self.is_service_file:
+            return next((host.ssh.key for host in self.cluster.hosts), None)
+        return self.origin.ssh_key if self.origin.uid == self.operator.uid else None
+
+    def use_text(self, text: str, cluster: Cluster) -> None:
+        """Continue with another text in place of the file's; before any path is planned."""
+        self.source, self.cluster = ClusterText(text, self.source.context), cluster
+
 
 def read_cluster(operator: Account, file: Path, service_environ: Mapping[str, str]) -> Handover:
     """Read a cluster file as its present owner does, and return a handover without steps.
 
     Raises:
         ClusterFileError: The file is invalid.
-        Refused: The service could not run this cluster.
     """
+    file = _choose_file(operator, Path(os.path.abspath(file)))  # noqa: PTH100 - Path.absolute keeps ..
     name, environ = file.stem, {**service_environ, **os.environ}
-    if is_service_file(file):
-        file = find_service_file(file.resolve().stem) or file
-        name, environ = file.stem, environ | dict(service_environ) | {"XDG_STATE_HOME": ""}
-    file = Path(os.path.abspath(file))  # noqa: PTH100 - Path.absolute keeps ..
+    if file.parent == CLUSTERS_DIR:
+        environ |= {**service_environ, "XDG_STATE_HOME": ""}
     with (Account.from_uid(0) if file.parent == CLUSTERS_DIR else operator).acting():
-        cluster, text = load_cluster(file, environ).cluster, file.read_bytes().decode("utf-8-sig")
-        is_private = is_private_file(file)
-    if local_hosts := [host.name for host in cluster.all_hosts if host.connection == "local"]:
+        cluster, content, is_private = load_cluster(file, environ).cluster, file.read_bytes(), is_private_file(file)
+    origin, is_new = read_origin(name), not find_service_file(name)
+    if origin is None or (is_new and origin.uid != operator.uid):  # the service may have had such a cluster before
+        origin = Origin(uid=operator.uid, file=file)
+    source = ClusterText(content.decode("utf-8-sig"), PathContext(file.parent, environ))
+    return Handover(operator, file, content, cluster, source, origin, is_new, is_private)
+
+
+def _choose_file(operator: Account, file: Path) -> Path:
+    """The service's file if the operator's is a link to it, or has nothing new while the service's was edited."""
+    if is_service_file(file):
+        return find_service_file(file.resolve().stem) or file
+    service_file, origin = find_service_file(file.stem), read_origin(file.stem)
+    if service_file and origin and origin.has_own_changes(service_file.read_bytes()):
+        with operator.acting():
+            return service_file if file.is_file() and origin.classify(file.read_bytes()) == "applied" else file
+    return file
+
+
+def check_no_host_is_local(handover: Handover) -> None:
+    """Refuse a cluster that the service could not run."""
+    if local_hosts := [host.name for host in handover.cluster.all_hosts if host.connection == "local"]:
         raise Refused(
             f"{', '.join(local_hosts)}: the service has no privileges on this machine, which `local` would need",
-            remedy=f"in {file}, name this machine by its address, so that it is reached with SSH like the others",
+            remedy=f"in {handover.file}, name this machine by its address, so that it is reached with SSH",
         )
-    origin = read_origin(name) or Origin(uid=operator.uid, file=file)
-    source = ClusterText(text, PathContext(file.parent, environ))
-    return Handover(operator, file, cluster, source, origin, is_new=not find_service_file(name), is_private=is_private)
+
+
+def propose_overwriting(handover: Handover) -> None:
+    """Ask for a confirmation if the operator's file would undo changes that the service's file has got since."""
+    if handover.is_new or handover.is_service_file:
+        return
+    target, present = handover.service_file, handover.service_file.read_bytes()
+    if present == handover.service_text:
+        return
+    if handover.origin.classify(handover.content) == "earlier":
+        handover.proposal.add(f"{handover.file} is an earlier version than the one that the service has got last.")
+    elif handover.origin.has_own_changes(present):
+        handover.proposal.add(f"{target} has changes that were not made in a file like {handover.file}.")
+    else:
+        return
+    handover.proposal.add("Yours would replace it:")
+    old_text = present.decode("utf-8-sig", errors="replace")
+    handover.proposal.add_diff(old_text, handover.service_text.decode(), target, handover.file)
 
 
 def plan_named_paths(handover: Handover, other_paths: set[Path], *, unit_sees_homes: bool) -> None:
@@ -130,7 +198,7 @@ def plan_named_paths(handover: Handover, other_paths: set[Path], *, unit_sees_ho
         other_paths: What the service's other clusters name.
 
     Raises:
-        InputError: A file is missing.
+        InputError: A directory is missing.
         Refused: Something can't be moved, or would replace what the service has.
     """
     for named in handover.source.list_paths():
@@ -143,14 +211,29 @@ def plan_named_paths(handover: Handover, other_paths: set[Path], *, unit_sees_ho
             continue
         elif named.key[-2:] in (("ssh", "key"), ("jump", "key")):
             _use_service_key(handover, named)
-        elif not is_hidden and get_service_account().may_access(named.path, os.R_OK):
+        elif not is_hidden and _may_stay_in_place(handover, named):
             _set_path(handover, named, named.path)
         elif named.key[-1] == "source":
             _set_path(handover, named, plan_release_copy(handover, named.path))
         else:
             _plan_file_copy(handover, named, other_paths)
+    _plan_unnamed_paths(handover)
+
+
+def _may_stay_in_place(handover: Handover, named: NamedPath) -> bool:
+    """What is named relative to the cluster file is part of its checkout, which may be gone after a job."""
+    is_absolute = handover.source.get_value(named.key).removeprefix("file:").startswith(("/", "~", "$"))
+    return is_absolute and get_service_account().may_access(named.path, os.R_OK)
+
+
+def _plan_unnamed_paths(handover: Handover) -> None:
+    """Add what the file does not name, or names only as the service's copy."""
     if not handover.is_service_file:
         handover.edits |= {key: "null" for key, _ in handover.source.list_values() if key[-2:] in _DEFAULT_KEYS}
+    else:
+        for copy, original in list_changed_files(handover.origin, handover.operator.uid).items():
+            _plan_private_copy(handover, original, copy, is_secret=False)
+    if handover.is_from_first_user:
         _plan_state_move(handover)
         _plan_copy(handover, handover.cluster.release.cache, SERVICE_HOME / ".cache/etcd-flows", "downloaded releases")
 
@@ -166,11 +249,10 @@ def _set_path(handover: Handover, named: NamedPath, path: Path) -> None:
 
 
 def _use_service_key(handover: Handover, named: NamedPath) -> None:
-    """The service's key is a default one. Without its name, a copy of the file also works for everyone on call."""
-    if all(value for key, value in handover.source.list_values() if key[-2:] == ("ssh", "agent")):
-        handover.edits[named.key] = "null"
-    else:
-        _set_path(handover, named, SERVICE_SSH_KEY)
+    """The service's keys are default ones. Without their names, a copy of the file also works for everyone on call."""
+    handover.edits[named.key] = "null"
+    values = handover.source.list_values()
+    handover.edits |= {key: "true" for key, value in values if key[-2:] == ("ssh", "agent") and not value}
 
 
 def _check_no_foreign_link(handover: Handover, path: Path) -> None:
@@ -200,22 +282,27 @@ def plan_release_copy(handover: Handover, path: Path) -> Path:
 
 def _plan_file_copy(handover: Handover, named: NamedPath, other_paths: set[Path]) -> None:
     """A file next to the cluster file stays next to it, unless it would pass for a cluster, or its name is taken."""
-    _check_no_foreign_link(handover, named.path)
     key_name = ".".join(map(str, named.key))
     target = CLUSTERS_DIR / named.path.name
     if named.path.parent != handover.file.parent or target.suffix in (".yaml", ".yml") or target in other_paths:
         target = CLUSTERS_DIR / f"{handover.file.stem}.files" / f"{key_name}{named.path.suffix}"
     _set_path(handover, named, target)
-    content = handover.operator.read_file(named.path)
+    if handover.is_from_first_user:
+        handover.origin.copied_files[target] = named.path
+    if handover.is_new or not target.exists() or is_copy_outdated(target, named.path):
+        _plan_private_copy(handover, named.path, target, is_secret=named.is_secret)
+
+
+def _plan_private_copy(handover: Handover, path: Path, target: Path, *, is_secret: bool) -> None:
+    _check_no_foreign_link(handover, path)
+    content = handover.operator.read_file(path)
     if content is None and not target.exists():
-        raise InputError(
-            f"{key_name}: {named.path} does not exist", remedy=f"put it there, or remove that key from {handover.file}"
-        )
+        handover.missing_secrets.append(str(path))
     if content is not None and (not target.exists() or target.read_bytes() != content):
-        if named.is_secret:
+        if is_secret:
             with handover.operator.acting():
-                resolve_secret(SecretRef("file", str(named.path)))  # a copy must not hide that everyone could read it
-        step = ServiceStep(f"copy {named.path} to {target}", partial(_install_private_file, target, content))
+                resolve_secret(SecretRef("file", str(path)))  # a copy must not hide that everyone could read it
+        step = ServiceStep(f"copy {path} to {target}", partial(_install_private_file, target, content))
         handover.preparations.append(step)
 
 
@@ -224,31 +311,23 @@ def _install_private_file(path: Path, content: bytes) -> None:
     if path.exists():
         previous = path.read_bytes()
         write_root_file(Path(f"{path}.{hashlib.sha256(previous).hexdigest()[:8]}"), previous, 0o600)
-    _write_for_service(path, content, 0o600, get_service_account().uid)
+    write_service_readable_file(path, content, 0o600, get_service_account().uid)
 
 
-def _write_for_service(path: Path, content: bytes, mode: int, uid: int) -> None:
-    """The file has its owner and the service's group before the service sees it."""
-    staged = path.with_name(f".{path.name}.new")
-    write_root_file(staged, content, mode)
-    os.chown(staged, uid, get_service_account().gid)
-    staged.replace(path)
-    run_system_program("sync", "--file-system", path)
-
-
-def _plan_move(handover: Handover, source: Place, target: Place, what: str) -> None:
-    if source.list_files():
+def _plan_move(handover: Handover, source: Place, target: Place, what: str, *, is_filled: bool = False) -> None:
+    if is_filled or source.list_files():
         summary = f"copy {what} from {source.path} to {target.path}"
         handover.preparations.append(ServiceStep(summary, partial(copy_missing_files, source, target)))
         summary = f"verify that copy of {what}, and remove {source.path}"
         handover.cleanups.append(ServiceStep(summary, partial(remove_copied_files, source, target)))
-    handover.origin.moved_dirs.setdefault(target.path, source.path)
+    if handover.origin.uid == handover.operator.uid:
+        handover.origin.moved_dirs.setdefault(target.path, source.path)
 
 
 def _plan_state_move(handover: Handover) -> None:
     cluster = handover.cluster
     source = Place(cluster.pki.state_dir, handover.operator)
-    target = Place(_SERVICE_PATHS.state_home / "etcd-flows" / cluster.name)
+    target = Place(handover.service_state_dir)
     files = source.list_files().keys()
     for name in files & target.list_files().keys():
         if name.suffix == ".key" and source.hash_file(name) != target.hash_file(name):
@@ -259,7 +338,7 @@ def _plan_state_move(handover: Handover) -> None:
     if any(name.parts[0] == "clusters" and name.parts[1] != cluster.name for name in files):
         _plan_copy(handover, source.path, target.path, "keys that other clusters share")
     else:
-        _plan_move(handover, source, target, "the CA, keys and state")
+        _plan_move(handover, source, target, "the CA, keys and state", is_filled=handover.gets_state)
 
 
 def _plan_store(handover: Handover, named: NamedPath, *, is_hidden: bool) -> None:
@@ -348,47 +427,46 @@ def _grant_access(directory: Path) -> None:
 
 
 def plan_cluster_file(handover: Handover) -> Iterator[ServiceStep]:
-    """Give the service the cluster file, remove the originals, and leave a link."""
-    target = handover.service_file
-    if not handover.is_service_file:
-        yield ServiceStep(f"record that {handover.file} was {handover.operator.name}'s", partial(_record, handover))
+    """Give the service the cluster file, record that, and remove the originals of what has moved.
+
+    A record that was ahead of the service's file would make that look edited, unless there is none yet.
+    """
+    target, recording = handover.service_file, list(_plan_record(handover))
+    if handover.is_new:
+        yield from recording
     is_private = handover.is_private or (target.exists() and is_private_file(target))
+    is_edited = handover.edits or handover.source.text != handover.content.decode("utf-8-sig")
     if (
         not target.exists()
         or is_private != is_private_file(target)
-        or (target.read_bytes() != handover.service_text and (handover.edits or target != handover.file))
+        or (target.read_bytes() != handover.service_text and (is_edited or target != handover.file))
     ):
         edits = "".join(f"; {'.'.join(map(str, key))}: {value}" for key, value in handover.edits.items())
         previous = f", and keep the present one as {target.name}.previous" if target.exists() else ""
         readers = ", which only root and the service can read" if is_private else ""
         write = partial(_write_cluster_file, target, handover.service_text, 0o640 if is_private else 0o644)
         yield ServiceStep(f"write {target}{readers}{previous}{edits}", write)
+    if not handover.is_new:
+        yield from recording
     yield from handover.cleanups
-    if not handover.is_service_file:
-        yield ServiceStep(f"replace {handover.file} with a link to {target}", partial(_link_cluster_file, handover))
 
 
-def _record(handover: Handover) -> None:
-    edits = {edit.key: edit for edit in handover.origin.edits}
-    for key, edited in handover.edits.items():
-        edits[key] = EditedValue(key=key, original=handover.source.get_yaml(key) or "", edited=edited)
-    update = {"uid": handover.operator.uid, "file": handover.file, "edits": [*edits.values()]}
-    write_root_file(
-        origin_path(handover.file.stem), handover.origin.model_copy(update=update).model_dump_json().encode()
-    )
+def _plan_record(handover: Handover) -> Iterator[ServiceStep]:
+    if handover.is_service_file:
+        return
+    origin = handover.origin.with_version(handover.content, None if handover.is_from_store else handover.service_text)
+    if handover.is_from_first_user:
+        edits = {edit.key: edit for edit in origin.edits}
+        for key, edited in handover.edits.items():
+            edits[key] = EditedValue(key=key, original=handover.source.get_yaml(key) or "", edited=edited)
+        origin.edits, origin.ssh_key = [*edits.values()], handover.ssh_key
+        origin.file = origin.file if os.path.lexists(origin.file) else handover.file
+    if origin != read_origin(handover.file.stem):
+        write = partial(write_root_file, origin_path(handover.file.stem), origin.model_dump_json().encode())
+        yield ServiceStep(f"record that the service has got this version of {handover.file}", write)
 
 
 def _write_cluster_file(file: Path, content: bytes, mode: int) -> None:
     if file.exists():
         write_root_file(Path(f"{file}.previous"), file.read_bytes(), mode)
-    _write_for_service(file, content, mode, 0)
-
-
-def _link_cluster_file(handover: Handover) -> None:
-    with choose_writer(handover.operator, handover.file.parent).acting():
-        replace_with_link(handover.file, handover.service_file)
-
-
-def choose_writer(user: Account, directory: Path) -> Account:
-    """Return the account that writes a user's cluster file: root if the directory is root's."""
-    return Account.from_uid(0) if _get_owner(directory) == 0 and not user.may_access(directory, os.W_OK) else user
+    write_service_readable_file(file, content, mode)

@@ -1,5 +1,6 @@
 """``service install``: the plan that makes this machine run the schedules of some clusters.
 
+It is the one way in which the service gets something from a user: a cluster file, secrets, and access to hosts.
 Each step is planned from what the machine has now, so a second run changes nothing, a newer program upgrades, a service
 that was installed by hand is taken over, and an interrupted run is resumed.
 """
@@ -9,111 +10,229 @@ import shlex
 import socket
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
 
 from deployments.cli.cluster_files import check_cluster_file_name, duplicate_cluster_errors
 from deployments.service import program as programs
-from deployments.service.access import plan_host_access, plan_service_key, read_service_key
-from deployments.service.environment import collect_variables, plan_variables
+from deployments.service import replacement, revocation, verification
+from deployments.service.access import list_operators_hosts, plan_host_access
+from deployments.service.confirmation import Confirmation
+from deployments.service.differences import list_named_variables, list_store_login_variables
+from deployments.service.environment import check_no_secret_is_missing, collect_variables, plan_variables
 from deployments.service.file_values import ClusterText
-from deployments.service.handover import Handover, plan_cluster_file, plan_named_paths, read_cluster
+from deployments.service.handover import (
+    Handover,
+    check_no_host_is_local,
+    plan_cluster_file,
+    plan_named_paths,
+    propose_overwriting,
+    read_cluster,
+)
+from deployments.service.keys import plan_service_keys, read_service_keys
 from deployments.service.layout import (
     CLUSTERS_DIR,
     CONFIG_DIR,
     SECRETS_FILE,
     SERVICE_HOME,
-    UNVERIFIED_DIR,
     WORKER_FILE,
     is_private_file,
+    is_service_file,
     list_service_files,
 )
+from deployments.service.logins import inspect_logins, list_logins
 from deployments.service.runs import (
     check_no_cluster_is_being_changed,
     has_receivers,
     plan_database_copy,
-    verify_cluster,
+    wait_for_scheduled_runs,
 )
 from deployments.service.switch import read_service_environment
 from deployments.service.system import (
     Account,
+    ServicePlan,
     ServiceStep,
     get_service_account,
     has_service_account,
     run_system_program,
-    write_root_file,
 )
 from deployments.service.unit import SERVE_UNIT, UNITS, WORKER_UNIT, ServiceUnit, choose_unit, plan_unit
+from deployments.service.verification import ServiceTrial
+from flows.runtime.service_variables import needs_restart
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.load import ClusterFileError, load_cluster, parse_cluster
 from tasks.base.config.values import PathContext
-from tasks.base.local.durable import remove_durably
 from tasks.base.local.service_account import ACCOUNT_NAME
 from tasks.base.messages import Command, Message, Wording
 from tasks.errors import Refused, raise_if_errors
+from tasks.health.checks.access import list_ssh_hosts
 
 _UI_ADDRESS = ("127.0.0.1", 4200)
 
 
-class ServicePlan(NamedTuple):
-    """Steps in order, and what the operator should know about them."""
+@dataclass
+class _Service:
+    """What the service will have after the handovers that are planned so far. Clusters are by their files' names."""
 
-    steps: list[ServiceStep]
-    notes: Sequence[Wording]
+    unit: ServiceUnit
+    public_keys: list[str]
+    environ: dict[str, str]
+    clusters: dict[str, Cluster]
+    named_paths: dict[str, set[Path]]
+    access: revocation.AccessRecord
+    variables: dict[str, str] = field(default_factory=dict)  # those that change
+    access_steps: list[ServiceStep] = field(default_factory=list)
+    notes: list[Wording] = field(default_factory=list)
 
 
-def plan_installation(operator: Account, files: Sequence[Path]) -> ServicePlan:
+def plan_installation(operator: Account, files: Sequence[Path], confirmation: Confirmation) -> ServicePlan:
     """Plan the installation or upgrade of the service, with these cluster files. Nothing is changed.
 
     Raises:
-        EtcdFlowsError: The service could not run a cluster, or can't be stopped now.
+        EtcdFlowsError: The service could not run a cluster, can't be stopped now, or a confirmation is missing.
     """
     _check_settings_are_roots()
-    program, unit, key = programs.inspect_program(), choose_unit(), read_service_key()
-    environ, variables = read_service_environment(), dict[str, str]()
-    clusters, named_paths = _read_service_clusters(environ)
-    handovers, access, notes = list[Handover](), list[ServiceStep](), list[Wording]()
-    for file in files:
-        check_cluster_file_name(file)
-        handover = read_cluster(operator, file, environ | variables)
-        name = handover.file.stem
-        other_paths = {path for other, paths in named_paths.items() if other != name for path in paths}
-        plan_named_paths(handover, other_paths, unit_sees_homes=unit.sees_homes)
-        variables |= collect_variables(handover, environ | variables)
-        _add_cluster(handover, environ | variables, clusters, named_paths)
-        access_plan = plan_host_access(handover, key)
-        handovers.append(handover)
-        access += access_plan.steps
-        notes += access_plan.notes
-    notes += _describe_files_without_backups(clusters)
-    notes += _describe_silent_clusters(clusters, [handover.file.stem for handover in handovers] or [*clusters])
+    program, unit, keys, environ = (
+        programs.inspect_program(),
+        choose_unit(),
+        read_service_keys(),
+        read_service_environment(),
+    )
+    previous_clusters, named_paths = _read_service_clusters(environ)
+    previous_access = revocation.read_access_record()
+    access, public_keys = previous_access.model_copy(deep=True), [key.public for key in keys]
+    service = _Service(unit, public_keys, dict(environ), dict(previous_clusters), named_paths, access)
+    handovers = [_plan_handover(operator, file, service, confirmation) for file in files]
+    clusters, names = service.clusters, [handover.file.stem for handover in handovers]
 
+    for cluster in (*previous_clusters.values(), *clusters.values()):
+        access.add_hosts(list_ssh_hosts(cluster))
+    recording = [*revocation.plan_access_record(access, previous_access)]
+    removal = _plan_removed_hosts(operator, handovers, service)
     while_stopped = [
         *(() if program.is_current else plan_database_copy()),
-        *plan_variables(variables),
         *programs.plan_program_switch(program),
         *plan_unit(unit),
     ]
+    is_stopped = bool(while_stopped) or any(map(needs_restart, service.variables))
     steps = [
         *programs.plan_old_program_removal(program),
         *programs.plan_program_copy(program),
         *_plan_account(),
         *_plan_read_access(),
-        *plan_service_key(key),
-        *access,
+        *plan_service_keys(keys),
+        *recording,
+        *service.access_steps,
         *(step for handover in handovers for step in handover.preparations),
-        *(_plan_stop() if while_stopped else ()),
+        *(_plan_stop() if is_stopped else ()),
         *while_stopped,
-        *programs.plan_command_link(),
+        *plan_variables(service.variables, environ),
+        *programs.plan_command_links(),
         *(step for handover in handovers for step in plan_cluster_file(handover)),
-        *(_plan_start(unit) if while_stopped or not unit.is_ready else ()),
+        *(_plan_start(unit) if is_stopped or not unit.is_ready else ()),
+        *removal.steps,
     ]
-    names = [handover.file.stem for handover in handovers] or [*clusters][:1]
+    pending = dict[str, set[ServiceTrial]]()
+    for name in names or [*clusters][:1]:
+        needed = verification.choose_verifications(previous_clusters.get(name), clusters[name], service.variables)
+        needed |= verification.read_pending(name) | (verification.AFTER_UPGRADE if while_stopped else set())
+        pending[name] = verification.select_possible(needed, clusters[name], is_worker=unit == WORKER_UNIT)
+        steps += verification.plan_verifications(name, clusters[name], pending[name])
     if steps:
-        steps[0] = steps[0]._replace(apply=partial(_mark_unverified, names, steps[0]))
-    unverified = [name for name in names if steps or (UNVERIFIED_DIR / name).exists()]
-    return ServicePlan([*steps, *(_plan_verification(name, clusters[name], unit) for name in unverified)], notes)
+        steps[0] = steps[0]._replace(apply=partial(_record_pending, pending, steps[0]))
+    notes = [
+        *service.notes,
+        *removal.notes,
+        *_describe_shared_secrets(clusters, names, service.variables.keys() & environ.keys()),
+        *_describe_files_without_backups(clusters),
+        *_describe_silent_clusters(clusters, names or [*clusters]),
+    ]
+    return ServicePlan(steps, notes)
+
+
+def _plan_handover(operator: Account, file: Path, service: _Service, confirmation: Confirmation) -> Handover:
+    """Plan one cluster's handover, ask for its confirmation if it needs one, and add it to the service."""
+    check_cluster_file_name(file)
+    handover = read_cluster(operator, file, service.environ)
+    name, previous = handover.file.stem, service.clusters.get(handover.file.stem)
+    own_hosts = list_operators_hosts(handover)
+    facts = inspect_logins(operator, list_logins(operator, own_hosts))
+    if service.unit == SERVE_UNIT and replacement.is_new_machine(handover):  # workers share their keys through Prefect
+        replacement.propose_current_file(handover)
+        replacement.plan_ca_recovery(handover)
+    check_no_host_is_local(handover)
+    if handover.is_new:
+        _propose_lost_machines(
+            handover,
+            revocation.find_other_machines(
+                facts, handover.cluster, [*service.public_keys, *service.access.retired_keys]
+            ),
+            service,
+        )
+    if not handover.is_service_file:
+        replacement.plan_trusted_key(handover, f"{ACCOUNT_NAME}@{socket.gethostname()}")
+    other_paths = {path for other, paths in service.named_paths.items() if other != name for path in paths}
+    plan_named_paths(handover, other_paths, unit_sees_homes=service.unit.sees_homes)
+    cluster = parse_cluster(handover.service_text, handover.service_file, {**os.environ, **service.environ}).cluster
+    has_new_stores = previous is None or previous.snapshots.stores != cluster.snapshots.stores
+    variables = collect_variables(handover, cluster, service.environ, has_new_stores=has_new_stores)
+    service.variables |= variables
+    service.environ |= variables
+    _add_cluster(handover, service.environ, service.clusters, service.named_paths)
+    propose_overwriting(handover)
+    confirmation.show(handover.proposal)
+    check_no_secret_is_missing(handover)
+    is_confirmed = confirmation.ask(cluster.name, handover.proposal)
+
+    if (hosts := list_operators_hosts(handover)) != own_hosts:  # the operator's logins go only where they have agreed
+        if not is_confirmed:
+            service.notes.append(f"this plan lacks the steps for hosts that only the backup's file of {name} has")
+        else:
+            facts = inspect_logins(operator, list_logins(operator, hosts))
+    access_plan = plan_host_access(handover, facts, service.public_keys, service.access.hosts)
+    service.access_steps += (*access_plan.steps, *revocation.plan_retired_keys(operator, facts, service.access))
+    service.notes += (*handover.notes, *access_plan.notes)
+    if handover.is_from_store or (handover.is_service_file and not is_service_file(file)):
+        service.notes.append(f"the service's {handover.service_file} has changes that {file} lacks; copy them there")
+    return handover
+
+
+def _propose_lost_machines(handover: Handover, machines: Sequence[revocation.OtherMachine], service: _Service) -> None:
+    """A worker removes no keys: the other workers may be out of its reach, and in use all the same."""
+    lost = [] if service.unit == WORKER_UNIT else revocation.select_lost_machines(machines)
+    for machine in machines:
+        if machine in lost:
+            silence = f"which does not respond at {', '.join(sorted(machine.addresses))}"
+            handover.proposal.add(
+                f"The hosts accept the SSH keys of the service on {machine.name}, "
+                f"{silence if machine.addresses else 'which may still be running'}. These keys would be removed."
+            )
+            service.access.retired_keys += sorted(machine.keys)
+        else:
+            handover.notes.append(
+                f"the service on {machine.name} may be in use, and keeps its SSH keys on the hosts. To end that, run "
+                f"`service uninstall` there, or remove the lines with etcd-flows@{machine.name} from authorized_keys"
+            )
+
+
+def _plan_removed_hosts(operator: Account, handovers: Sequence[Handover], service: _Service) -> ServicePlan:
+    """Only with a named cluster, which brings the operator's login; and not while a file's hosts are unknown."""
+    if not handovers or any(file.stem not in service.clusters for file in list_service_files()):
+        return ServicePlan([], [])
+    hosts = [host for cluster in service.clusters.values() for host in list_ssh_hosts(cluster)]
+    before = service.access.model_copy(deep=True)
+    plan = revocation.plan_removed_hosts(operator, handovers[0].ssh_key, service.access, hosts, service.public_keys)
+    return plan._replace(steps=[*plan.steps, *revocation.plan_access_record(service.access, before)])
+
+
+def _describe_shared_secrets(
+    clusters: Mapping[str, Cluster], names: Sequence[str], replaced: set[str]
+) -> Iterator[str]:
+    for name, cluster in clusters.items():
+        shared = replaced & (list_named_variables(cluster) | list_store_login_variables(cluster))
+        if shared and name not in names:
+            yield f"{name} gets the new value of {', '.join(sorted(shared))}, too"
 
 
 def _check_settings_are_roots() -> None:
@@ -189,26 +308,27 @@ def _plan_account() -> Iterator[ServiceStep]:
 
 
 def _plan_read_access() -> Iterator[ServiceStep]:
-    """A private cluster file that was put there by hand is root's, and the service reads it through its group."""
+    """A private file that was put there by hand is root's, and the service reads it through its group."""
 
     def grant(file: Path) -> None:
         os.chown(file, 0, get_service_account().gid)
         file.chmod(0o640)
         run_system_program("sync", file)
 
-    for file in filter(Path.exists, list_service_files()):
+    for file in filter(Path.exists, (*list_service_files(), SECRETS_FILE)):
         if is_private_file(file) and not file.is_symlink() and not get_service_account().may_access(file, os.R_OK):
             yield ServiceStep(f"let the group {ACCOUNT_NAME} read {file}", partial(grant, file))
 
 
 def _plan_stop() -> Iterator[ServiceStep]:
     def stop(unit: ServiceUnit) -> None:
+        wait_for_scheduled_runs()
         check_no_cluster_is_being_changed(unit.name)  # again: the steps before this one take time
         unit.stop()
 
     for unit in UNITS:
         if unit.is_running:
-            check_no_cluster_is_being_changed(unit.name)
+            check_no_cluster_is_being_changed(unit.name, ignores_scheduled=True)
             yield ServiceStep(f"stop {unit.name}; etcd keeps running", partial(stop, unit))
 
 
@@ -224,16 +344,7 @@ def _plan_start(unit: ServiceUnit) -> Iterator[ServiceStep]:
     yield ServiceStep(f"start {unit.name}, now and at each boot", unit.start)
 
 
-def _mark_unverified(names: Sequence[str], first_step: ServiceStep) -> None:
-    for name in names:
-        write_root_file(UNVERIFIED_DIR / name, b"")
+def _record_pending(pending: Mapping[str, set[ServiceTrial]], first_step: ServiceStep) -> None:
+    for name, verifications in pending.items():
+        verification.write_pending(name, verifications)
     first_step.apply()
-
-
-def _plan_verification(name: str, cluster: Cluster, unit: ServiceUnit) -> ServiceStep:
-    def verify() -> None:
-        verify_cluster(name, cluster, is_worker=unit == WORKER_UNIT)
-        remove_durably(UNVERIFIED_DIR / name)
-
-    runs = f"back up and check {name}" if cluster.snapshots.stores else f"check {name}"
-    return ServiceStep(f"{runs} in the service{', and send a test message' if has_receivers(cluster) else ''}", verify)

@@ -8,11 +8,14 @@ from tasks.base.local import service_account
 
 #: The account's home: Prefect's database, the state directories, its SSH key. Root reads and writes there only as it.
 SERVICE_HOME = Path("/var/lib/etcd-flows-operator")
+SERVICE_SSH_DIR = SERVICE_HOME / ".ssh"
 #: A directory for each installed version. Not /opt/etcd-flows, which has the programs for monitoring.
 PROGRAMS_DIR = Path("/opt/etcd-flows-service")
 CURRENT_PROGRAM = PROGRAMS_DIR / "current"
 INSTALLED_COMMAND = CURRENT_PROGRAM / "bin/etcd-flows"
 COMMAND_LINK = Path("/usr/local/bin/etcd-flows")
+#: For systems on which sudo does not search /usr/local/bin, such as Red Hat's.
+SUDO_COMMAND_LINK = Path("/usr/bin/etcd-flows")
 
 SECRETS_FILE = service_account.SECRETS_FILE
 CONFIG_DIR = SECRETS_FILE.parent
@@ -21,7 +24,9 @@ CLUSTERS_DIR = CONFIG_DIR / "clusters"
 WORKER_FILE = CONFIG_DIR / "worker.env"
 #: For each cluster file that came from a user, a record of that; see :mod:`deployments.service.origin`.
 ORIGINS_DIR = CONFIG_DIR / "origins"
-#: An empty file for each cluster whose backup and check have not succeeded since the installation was changed.
+#: See :mod:`deployments.service.revocation`.
+ACCESS_FILE = CONFIG_DIR / "access.json"
+#: For each cluster, a file with the verifications that have not succeeded since a change made them necessary.
 UNVERIFIED_DIR = CONFIG_DIR / "unverified"
 
 #: The unit sees none of these (``ProtectHome``), or has its own (``PrivateTmp``).
@@ -51,6 +56,16 @@ def find_foreign_link(path: Path, uid: int) -> Path | None:
 def is_service_file(file: Path) -> bool:
     """Whether a path is one of the service's cluster files, or a link to one."""
     return CLUSTERS_DIR in (file.absolute().parent, Path(os.path.realpath(file)).parent)
+
+
+def origin_path(name: str) -> Path:
+    """The file with the record of a cluster's handovers, for the name of its file without the suffix."""
+    return ORIGINS_DIR / f"{name}.json"
+
+
+def belongs_to_service(file: Path) -> bool:
+    """Whether a path is one of the service's cluster files, or has the name of one that a user has handed over."""
+    return is_service_file(file) or (os.path.lexists(origin_path(file.stem)) and bool(find_service_file(file.stem)))
 
 
 def is_private_file(file: Path) -> bool:

@@ -21,9 +21,16 @@ from deployments.service.layout import (
     INSTALLED_COMMAND,
     PROGRAMS_DIR,
     SERVICE_HOME,
+    SUDO_COMMAND_LINK,
     is_hidden_from_unit,
 )
-from deployments.service.system import ServiceStep, replace_with_link, run_system_program, write_root_file
+from deployments.service.system import (
+    SYSTEM_ENVIRONMENT,
+    ServiceStep,
+    replace_with_link,
+    run_system_program,
+    write_root_file,
+)
 from tasks.errors import InputError, Refused
 
 _OWN_PACKAGES = ("deployments", "flows", "tasks")
@@ -171,17 +178,26 @@ def plan_program_switch(program: Program) -> Iterator[ServiceStep]:
         yield ServiceStep(summary, partial(replace_with_link, CURRENT_PROGRAM, Path(program.name)))
 
 
-def plan_command_link() -> Iterator[ServiceStep]:
+def plan_command_links() -> Iterator[ServiceStep]:
     """Let sudo find the command. One that pip has installed there stays: it switches to the service, too."""
-    is_wrapper = COMMAND_LINK.is_file() and f"HOME={SERVICE_HOME}".encode() in COMMAND_LINK.read_bytes()
-    if is_wrapper or not (COMMAND_LINK.exists() or is_own_command_link()):
-        summary = f"link {COMMAND_LINK} to the service's program"
-        yield ServiceStep(summary, partial(replace_with_link, COMMAND_LINK, INSTALLED_COMMAND))
+    for link in (COMMAND_LINK,) if _does_sudo_search(COMMAND_LINK.parent) else (COMMAND_LINK, SUDO_COMMAND_LINK):
+        is_wrapper = link.is_file() and f"HOME={SERVICE_HOME}".encode() in link.read_bytes()
+        if is_wrapper or not (link.exists() or link in list_own_command_links()):
+            summary = f"link {link} to the service's program"
+            yield ServiceStep(summary, partial(replace_with_link, link, INSTALLED_COMMAND))
 
 
-def is_own_command_link() -> bool:
-    """Whether the command in root's PATH is the link that an installation has made."""
-    return COMMAND_LINK.is_symlink() and COMMAND_LINK.readlink() == INSTALLED_COMMAND
+def _does_sudo_search(directory: Path) -> bool:
+    """True also without sudo, and if that keeps the caller's PATH."""
+    path = f"PATH={directory}:{SYSTEM_ENVIRONMENT['PATH']}"
+    sudo_path = run_system_program("env", path, "sudo", "-n", "printenv", "PATH", check=False).strip()
+    return not sudo_path or str(directory) in sudo_path.split(":")
+
+
+def list_own_command_links() -> list[Path]:
+    """Return the commands in root's PATH that are links which an installation has made."""
+    links = (COMMAND_LINK, SUDO_COMMAND_LINK)
+    return [link for link in links if link.is_symlink() and link.readlink() == INSTALLED_COMMAND]
 
 
 def plan_old_program_removal(program: Program) -> Iterator[ServiceStep]:

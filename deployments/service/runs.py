@@ -3,10 +3,11 @@
 import os
 import sqlite3
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import httpx
 from pydantic_core import from_json
@@ -16,18 +17,23 @@ from deployments.server.api import LocalPrefectServer, PrefectApi
 from deployments.service.layout import CURRENT_PROGRAM, INSTALLED_COMMAND, SERVICE_HOME
 from deployments.service.system import RESUME_REMEDY, SYSTEM_ENVIRONMENT, ServiceStep, get_service_account
 from flows.declarations import FLOWS
-from flows.declarations.backups import SnapshotBackup
+from flows.declarations.backups import ContinuousBackup, SnapshotBackup
 from flows.declarations.clusters import CheckCluster
 from flows.declarations.deployments import deployment_name
+from flows.declarations.options import FlowInfo
 from tasks.base.config.cluster import Cluster
 from tasks.base.local.durable import rename_durably
+from tasks.base.local.state_dir import cluster_state_dir, hold_local_command_lock
 from tasks.base.output.promises import SERVES
 from tasks.base.polling import poll_for
-from tasks.errors import EtcdFlowsError, Refused
+from tasks.errors import EtcdFlowsError, LockHeld, Refused
 
 SERVICE_SERVER = LocalPrefectServer.from_environment({"HOME": str(SERVICE_HOME)})
 _DATABASE = SERVICE_SERVER.directory / "prefect/prefect.db"
 _REQUEST_SECONDS, _REGISTRATION_SECONDS = 10.0, 120.0
+#: Seconds for which runs of the schedule are waited for: before the service stops, and before a backup.
+_SCHEDULED_RUN_SECONDS, _BACKUP_SECONDS = 300.0, 3600.0
+_BACKUP_ATTEMPTS = 3
 
 
 def find_service_api() -> PrefectApi | None:
@@ -37,24 +43,41 @@ def find_service_api() -> PrefectApi | None:
     return PrefectApi(settings["PREFECT_API_URL"], settings["PREFECT_API_AUTH_STRING"]) if settings else None
 
 
-def check_no_cluster_is_being_changed(unit_name: str) -> None:
-    """Refuse to stop the service during a restore, or another run that changes a cluster. Backups can be repeated."""
+def _list_running_runs(flows: Iterable[FlowInfo]) -> list[dict[str, Any]]:
+    """Empty if the server does not respond: that must not prevent its own repair."""
     api = find_service_api()
     if api is None:
-        return
-    flows = [
-        options.flow.name for options in FLOWS if options.flow.unfinished_work and options.flow.section != "Back up"
-    ]
-    query = {"flows": {"name": {"any_": flows}}, "flow_runs": {"state": {"type": {"any_": ["RUNNING"]}}}}
+        return []
+    names = [flow.name for flow in flows]
+    query = {"flows": {"name": {"any_": names}}, "flow_runs": {"state": {"type": {"any_": ["RUNNING"]}}}}
     user, _, password = api.auth.partition(":")
-    with suppress(httpx.HTTPError):  # a server that does not respond must not prevent its own repair
+    try:
         url = f"{api.url}/flow_runs/filter"
         response = httpx.post(url, json=query, auth=(user, password), timeout=_REQUEST_SECONDS, trust_env=False)
-        if names := [run["name"] for run in response.raise_for_status().json()]:
-            raise Refused(
-                f"stopping the service would interrupt these runs: {', '.join(names)}",
-                remedy=f"run this again when they have ended; or interrupt them first: sudo systemctl stop {unit_name}",
-            )
+        return list(response.raise_for_status().json())
+    except httpx.HTTPError:
+        return []
+
+
+def check_no_cluster_is_being_changed(unit_name: str, *, ignores_scheduled: bool = False) -> None:
+    """Refuse to stop the service during a restore, or another run that changes a cluster. Backups can be repeated."""
+    flows = [options.flow for options in FLOWS if options.flow.unfinished_work and options.flow.section != "Back up"]
+    if names := [run["name"] for run in _list_running_runs(flows) if not (ignores_scheduled and run["auto_scheduled"])]:
+        raise Refused(
+            f"stopping the service would interrupt these runs: {', '.join(names)}",
+            remedy=f"run this again when they have ended; or interrupt them first: sudo systemctl stop {unit_name}",
+        )
+
+
+def wait_for_scheduled_runs() -> None:
+    """Before the service stops, give them some minutes: an interrupted one would be reported."""
+    flows = [options.flow for options in FLOWS if not options.flow.always_running]
+    for attempt in poll_for(_SCHEDULED_RUN_SECONDS, interval=1):
+        names = [run["name"] for run in _list_running_runs(flows) if run["auto_scheduled"]]
+        if not names:
+            return
+        if attempt == 0:
+            print_message(f"waiting for these scheduled runs: {', '.join(names)}", stderr=True)
 
 
 def plan_database_copy() -> Iterator[ServiceStep]:
@@ -78,30 +101,67 @@ def _copy_database(copy: Path) -> None:
             older_copy.unlink()
 
 
-def verify_cluster(name: str, cluster: Cluster, *, is_worker: bool) -> None:
-    """Take a backup and check the cluster, as runs of the service, and send a test message; their output is shown.
+def register_cluster(name: str) -> None:
+    """Update the schedules and forms of a worker's cluster; ``serve`` does that itself."""
+    _run_command("deploy", name)
+
+
+def take_backup(name: str, cluster: Cluster) -> None:
+    """Take a backup as a run of the service, after one that is running; the output is shown.
 
     Args:
         name: The name of the cluster file, without its suffix.
 
     Raises:
-        EtcdFlowsError: One of them has failed. A cluster that serves with a broken promise is only reported.
+        EtcdFlowsError: It has failed.
     """
-    if is_worker:
-        _run_command("deploy", name)
-    elif api := find_service_api():
-        _wait_for_registration(api, name)
-    if cluster.snapshots.stores:
-        _run_command("trigger", SnapshotBackup.flow.name, name)
+    _wait_for_registration(SnapshotBackup.flow.name, name)
+    words = ("trigger", SnapshotBackup.flow.name, name)
+    for _ in range(_BACKUP_ATTEMPTS - 1):
+        _wait_for_local_backups(cluster)
+        code = _call_program(*words).returncode
+        if code != Refused.exit_code:
+            _check_exit_code(code, words)
+            return
+        _wait_for_hosts_lock(name)  # a schedule may have been faster, also on another worker
+    _run_command(*words)
+
+
+def _wait_for_local_backups(cluster: Cluster) -> None:
+    with get_service_account().acting(), suppress(LockHeld):
+        for flow in (SnapshotBackup.flow, ContinuousBackup.flow):
+            with hold_local_command_lock(cluster_state_dir(cluster), flow.name, _BACKUP_SECONDS):
+                pass
+
+
+def _wait_for_hosts_lock(name: str) -> None:
+    for _ in poll_for(_BACKUP_SECONDS, interval=5):
+        output = _call_program("locks", name, "--json", capture_output=True).stdout
+        if not (output and from_json(output).get("locks")):
+            return
+
+
+def run_check(name: str) -> None:
+    """Check the cluster as a run of the service; the output is shown.
+
+    Raises:
+        EtcdFlowsError: It has failed, and the service does not see the cluster serve: it may be at fault itself.
+    """
+    _wait_for_registration(CheckCluster.flow.name, name)
     try:
         _run_command("trigger", CheckCluster.flow.name, name)
     except EtcdFlowsError:
-        if not (broken_names := _list_broken_promises(name)):
+        states = _read_promises(name)
+        if states.get(SERVES) != "kept":
             raise
-        text = f"{name} has broken promises: {', '.join(broken_names)}; checks fail until you follow the advice"
-        print_message(text, "warning", stderr=True)
-    if has_receivers(cluster):
-        _run_command("test-receivers", name)
+        broken = ", ".join(promise for promise, state in states.items() if state == "broken")
+        problem = f"has broken promises: {broken}" if broken else "serves, but has the problems above"
+        print_message(f"{name} {problem}; checks fail until you follow the advice", "warning", stderr=True)
+
+
+def send_test_message(name: str) -> None:
+    """Send one to each receiver, as the service."""
+    _run_command("test-receivers", name)
 
 
 def has_receivers(cluster: Cluster) -> bool:
@@ -109,25 +169,27 @@ def has_receivers(cluster: Cluster) -> bool:
     return any(not receiver.heartbeat for receiver in cluster.receivers)
 
 
-def _wait_for_registration(api: PrefectApi, name: str) -> None:
+def _wait_for_registration(flow: str, name: str) -> None:
     """A running service needs some seconds for a new file. If it takes longer, the first run says so."""
-    path = f"deployments/name/{deployment_name(CheckCluster.flow.name, name)}"
-    for _ in poll_for(_REGISTRATION_SECONDS, interval=0.5):
-        with suppress(httpx.HTTPError, OSError):
-            if api.get(path, _REQUEST_SECONDS).is_success:
-                return
+    if api := find_service_api():
+        for _ in poll_for(_REGISTRATION_SECONDS, interval=0.5):
+            with suppress(httpx.HTTPError, OSError):
+                if api.get(f"deployments/name/{deployment_name(flow, name)}", _REQUEST_SECONDS).is_success:
+                    return
 
 
-def _list_broken_promises(name: str) -> list[str]:
-    """Empty unless the service's account sees the cluster serve: otherwise, the installation may be at fault."""
+def _read_promises(name: str) -> dict[str, str]:
     output = _call_program("status", name, "--json", capture_output=True).stdout
     clusters = from_json(output).get("clusters", ()) if output else ()
-    states = {promise["name"]: promise["state"] for cluster in clusters for promise in cluster["promises"]}
-    return [promise for promise, state in states.items() if state == "broken"] if states.get(SERVES) == "kept" else []
+    return {promise["name"]: promise["state"] for cluster in clusters for promise in cluster["promises"]}
 
 
 def _run_command(*words: str) -> None:
-    if _call_program(*words).returncode:
+    _check_exit_code(_call_program(*words).returncode, words)
+
+
+def _check_exit_code(code: int, words: Iterable[str]) -> None:
+    if code:
         raise EtcdFlowsError(f"`{' '.join(words)}` has failed, for the reason above", remedy=RESUME_REMEDY)
 
 

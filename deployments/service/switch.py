@@ -1,5 +1,8 @@
 """Runs a command as the service if it is about the service's clusters, so that both have one file and one state.
 
+A user's cluster file with the name of one that was handed over stands for the service's. If it has changes, or if the
+user has other secrets, the command says so, and names ``service install``.
+
 Such a command is started again with sudo and the service's program. That then gives up root for the service's account,
 so root never uses what the service can write. Only the files that the command line names are read and written as the
 user who typed it (:mod:`tasks.base.local.invoking_user`).
@@ -9,6 +12,7 @@ import os
 import pwd
 import shutil
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import click
@@ -21,13 +25,16 @@ from deployments.service.layout import (
     SECRETS_FILE,
     SERVICE_HOME,
     WORKER_FILE,
+    belongs_to_service,
     find_service_file,
     is_service_file,
+    list_service_files,
 )
 from tasks.base.local.service_account import ACCOUNT_NAME, is_service_account
 from tasks.base.messages import Command, Message
 from tasks.errors import InputError, Refused
 lazy from deployments.cli.cluster_files import discover_cluster_files
+lazy from deployments.service.differences import report_changed_secrets
 lazy from deployments.service.origin import read_origin
 lazy from tasks.base.config.load import ClusterFileError, find_cluster_file, is_cluster_path
 lazy from tasks.base.local.invoking_user import InvokingUser, set_invoking_user
@@ -63,7 +70,7 @@ def switch_to_service(context: click.Context) -> None:
 
     Raises:
         InputError: It is also about other clusters, or this user has no sudo.
-        Refused: The user's link to a cluster file of the service was replaced.
+        Refused: The user's cluster file or secrets differ from what the service has got.
     """
     parameter = next((name for name in _CLUSTER_PARAMETERS if name in context.params), None)
     if (
@@ -76,6 +83,8 @@ def switch_to_service(context: click.Context) -> None:
     value = context.params[parameter]
     arguments = [value] if isinstance(value, str) else list(value or ())
     is_installed_program = Path(sys.prefix).resolve().parent == PROGRAMS_DIR
+    if context.info_name == "validate" and all(map(_is_own_file, arguments or [""])):
+        return  # a new version is validated before it is handed over
     files = [_find_service_cluster(argument, prefer_service=is_installed_program) for argument in arguments]
     if is_installed_program and context.info_name in _NAME_COMMANDS and not all(files):  # they may be in Git
         arguments, files = [], []
@@ -85,6 +94,10 @@ def switch_to_service(context: click.Context) -> None:
         raise InputError("only some of these clusters belong to the service", remedy="run this once for each kind")
     if os.geteuid() != 0 or not is_installed_program:
         _start_installed_program()
+    uid = int(os.environ.get("SUDO_UID", 0))
+    report_changed_secrets(
+        context.info_name or "", [*filter(None, files)] or list_service_files(), read_service_environment(), uid
+    )
     names = [file.stem if context.info_name in _NAME_COMMANDS else str(file) for file in files if file]
     if names:
         context.params[parameter] = names[0] if isinstance(value, str) else tuple(names)
@@ -99,18 +112,36 @@ def _find_service_cluster(argument: str, *, prefer_service: bool) -> Path | None
         return find_service_file(argument)
     if is_service_file(file):
         return find_service_file(file.resolve().stem) or find_service_file(file.stem)
-    if (origin := read_origin(file.stem)) and origin.file == Path(os.path.abspath(file)) and file.exists():  # noqa: PTH100
-        raise Refused(
-            f"{file} is no longer a link to the service's cluster file, so the two may differ",
-            remedy=Message("give this version to the service: ", Command("service install", cluster=str(file))),
-        )
+    if (origin := read_origin(file.stem)) and (service_file := find_service_file(file.stem)) and file.is_file():
+        content = file.read_bytes()
+        with suppress(PermissionError):
+            if content == service_file.read_bytes():
+                return service_file
+        if origin.classify(content) != "applied":
+            raise Refused(
+                f"{file} is not the version that the service has got last",
+                state="nothing was changed",
+                remedy=Message(
+                    "hand it over: ",
+                    Command("service install", cluster=str(file)).in_backticks,
+                    f"; or, to use the service's version, name {service_file}. If it is another cluster, rename it",
+                ),
+            )
+        return service_file
     return find_service_file(argument) if prefer_service and not is_cluster_path(argument) else None
+
+
+def _is_own_file(argument: str) -> bool:
+    try:
+        return not is_service_file(find_cluster_file(argument, os.environ))
+    except ClusterFileError:
+        return False
 
 
 def _are_all_clusters_the_services(is_installed_program: bool) -> bool:
     left_out = list[Path]()
     own_files = discover_cluster_files(os.environ, lambda file, _problem: left_out.append(file))
-    return (is_installed_program and os.geteuid() == 0) or (not own_files and any(map(is_service_file, left_out)))
+    return (is_installed_program and os.geteuid() == 0) or (not own_files and any(map(belongs_to_service, left_out)))
 
 
 def _start_installed_program() -> None:

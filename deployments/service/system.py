@@ -13,6 +13,7 @@ from deployments.service.layout import SERVICE_HOME
 from tasks.base.local.durable import fsync_directory
 from tasks.base.local.service_account import ACCOUNT_NAME
 from tasks.base.local.state_dir import make_private_dir, write_file_atomically
+from tasks.base.messages import Wording
 from tasks.errors import EtcdFlowsError
 
 #: The environment of what root starts: the operator's own PATH may have directories that others can write.
@@ -26,6 +27,13 @@ class ServiceStep(NamedTuple):
 
     summary: str
     apply: Callable[[], object]
+
+
+class ServicePlan(NamedTuple):
+    """Steps in order, and what the operator should know about them."""
+
+    steps: list[ServiceStep]
+    notes: list[Wording]
 
 
 @dataclass(frozen=True)
@@ -100,6 +108,15 @@ def write_root_file(path: Path, content: bytes, mode: int = 0o644) -> None:
     """Replace a file atomically, in directories that only root can write."""
     path.parent.mkdir(0o755, parents=True, exist_ok=True)
     write_file_atomically(path, content, mode)
+
+
+def write_service_readable_file(path: Path, content: bytes, mode: int, uid: int = 0) -> None:
+    """Like :func:`write_root_file`; the file has its owner and the service's group before the service sees it."""
+    staged = path.with_name(f".{path.name}.new")
+    write_root_file(staged, content, mode)
+    os.chown(staged, uid, get_service_account().gid)
+    staged.replace(path)
+    fsync_directory(path.parent)
 
 
 def replace_with_link(path: Path, target: Path) -> None:

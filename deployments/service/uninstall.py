@@ -3,19 +3,18 @@
 No key and no backup is deleted. What has no user to go back to stays with the account, so that stays, too.
 """
 
+import glob
 import os
 import shutil
 from collections.abc import Iterator
 from functools import partial
+from pathlib import Path
 
 from deployments.cli.output import print_message
-from deployments.service.access import revoke_host_access
 from deployments.service.file_values import ClusterText
-from deployments.service.handover import choose_writer
-from deployments.service.install import ServicePlan
+from deployments.service.keys import read_service_keys, render_removal
 from deployments.service.layout import (
     CLUSTERS_DIR,
-    COMMAND_LINK,
     CONFIG_DIR,
     CURRENT_PROGRAM,
     ORIGINS_DIR,
@@ -23,19 +22,23 @@ from deployments.service.layout import (
     SERVICE_HOME,
     find_service_file,
     is_private_file,
+    origin_path,
 )
-from deployments.service.origin import Origin, origin_path, read_origin
-from deployments.service.program import is_own_command_link, remove_program
+from deployments.service.logins import change_authorized_keys, list_logins, with_operators_keys
+from deployments.service.origin import Origin, read_origin
+from deployments.service.program import list_own_command_links, remove_program
 from deployments.service.runs import check_no_cluster_is_being_changed
 from deployments.service.switch import read_service_environment
-from deployments.service.system import Account, ServiceStep, get_service_account, has_service_account
+from deployments.service.system import Account, ServicePlan, ServiceStep, get_service_account, has_service_account
 from deployments.service.transfer import Place, change_owner, check_copy_fits, copy_missing_files, remove_copied_files
 from deployments.service.unit import UNITS, plan_unit_removal
-from tasks.base.config.load import load_cluster
+from tasks.base.config.load import parse_cluster
 from tasks.base.config.values import PathContext
 from tasks.base.local.durable import remove_durably, rename_durably
 from tasks.base.local.service_account import ACCOUNT_NAME
+from tasks.base.messages import Wording
 from tasks.errors import EtcdFlowsError
+from tasks.health.checks.access import list_ssh_hosts
 
 
 def plan_removal() -> ServicePlan:
@@ -47,12 +50,13 @@ def plan_removal() -> ServicePlan:
     for unit in UNITS:
         if unit.is_running:
             check_no_cluster_is_being_changed(unit.name)
-    steps, notes = list(plan_unit_removal(*UNITS)), list[str]()
+    steps, notes = list(plan_unit_removal(*UNITS)), list[Wording]()
     for name in sorted(file.stem for file in ORIGINS_DIR.glob("*.json")):
         if (origin := read_origin(name)) and (user := _find_user(origin)):
             steps += _plan_return(name, origin, user)
-    if is_own_command_link():
-        steps.append(ServiceStep(f"remove {COMMAND_LINK}", COMMAND_LINK.unlink))
+            if (file := find_service_file(name)) and _has_other_version(origin, user, file.read_bytes()):
+                notes.append(f"{origin.file} stays as it is, and may lack changes of {file}.uninstalled")
+    steps += [ServiceStep(f"remove {link}", link.unlink) for link in list_own_command_links()]
     if PROGRAMS_DIR.exists():
         steps.append(ServiceStep(f"remove {PROGRAMS_DIR}", _remove_programs))
     if has_service_account():
@@ -62,9 +66,14 @@ def plan_removal() -> ServicePlan:
 
 def _find_user(origin: Origin) -> Account | None:
     try:
-        return Account.from_uid(origin.uid) if origin.file.parent.is_dir() else None
+        return Account.from_uid(origin.uid)
     except KeyError:
         return None
+
+
+def _has_other_version(origin: Origin, user: Account, service_content: bytes) -> bool:
+    content = None if origin.file.is_symlink() else user.read_file(origin.file)
+    return content is not None and (origin.classify(content) != "applied" or origin.has_own_changes(service_content))
 
 
 def _plan_return(name: str, origin: Origin, user: Account) -> Iterator[ServiceStep]:
@@ -77,38 +86,48 @@ def _plan_return(name: str, origin: Origin, user: Account) -> Iterator[ServiceSt
         give_back = partial(change_owner, directory, get_service_account(), user)
         yield ServiceStep(f"make {user.name} the owner of {directory} again", give_back)
     if find_service_file(name):
-        yield ServiceStep(f"return the cluster file to {origin.file}", partial(_return_file, name, origin, user))
+        yield ServiceStep(f"leave the cluster to {origin.file}", partial(_return_file, name, origin, user))
     for source, target in moves:
         yield ServiceStep(f"verify the copy, and remove {source.path}", partial(remove_copied_files, source, target))
-    yield ServiceStep(f"remove the service's key from the hosts of {name}", partial(_revoke, name, origin, user))
+    yield ServiceStep(f"remove the service's keys from the hosts of {name}", partial(_revoke, name, origin, user))
 
 
 def _return_file(name: str, origin: Origin, user: Account) -> None:
-    """The file keeps the changes that were made since. A file that has replaced the link stays as it is."""
+    """The user's file stays as it is. In place of a link or of none, they get the service's, with its changes."""
     file = find_service_file(name) or CLUSTERS_DIR / name
-    if origin.file.is_symlink() or not origin.file.exists():
+    if origin.file.parent.is_dir() and (origin.file.is_symlink() or not origin.file.exists()):
         source = ClusterText(
             file.read_bytes().decode("utf-8-sig"), PathContext(CLUSTERS_DIR, read_service_environment())
         )
         originals = {edit.key: edit.original for edit in origin.edits if source.get_yaml(edit.key) == edit.edited}
         content = source.replace_values(originals).encode()
-        choose_writer(user, origin.file.parent).write_file(
+        _choose_writer(user, origin.file.parent).write_file(
             origin.file, content, 0o600 if is_private_file(file) else 0o644
         )
     rename_durably(file, file.with_name(f"{file.name}.uninstalled"))
 
 
+def _choose_writer(user: Account, directory: Path) -> Account:
+    return Account.from_uid(0) if directory.lstat().st_uid == 0 and not user.may_access(directory, os.W_OK) else user
+
+
 def _revoke(name: str, origin: Origin, user: Account) -> None:
     """A host that is down must not keep the service installed."""
+    failed, script = list[str](), render_removal(key.public for key in read_service_keys())
     try:
-        with user.acting():
-            cluster = load_cluster(origin.file, {**os.environ, "HOME": str(user.home)}).cluster
-        failed = ", ".join(revoke_host_access(user, cluster))
-    except EtcdFlowsError:
-        failed = f"the hosts of {name}"
+        file = max(CLUSTERS_DIR.glob(f"{glob.escape(name)}.y*ml.uninstalled"), key=lambda file: file.stat().st_ctime)
+        cluster = parse_cluster(file.read_bytes(), file, read_service_environment()).cluster
+        logins = list_logins(user, with_operators_keys(list_ssh_hosts(cluster), user, origin.ssh_key))
+    except EtcdFlowsError, ValueError:
+        logins, failed = [], [f"the hosts of {name}"]
+    for login in logins:
+        try:
+            change_authorized_keys(user, [login], script)
+        except EtcdFlowsError:
+            failed.append(str(login))
     if failed:
-        text = f"warning: could not log in to {failed}; remove the key of {ACCOUNT_NAME}@ from authorized_keys there"
-        print_message(text, "warning", stderr=True)
+        text = f"could not log in to {', '.join(failed)}; remove the keys of {ACCOUNT_NAME}@ from authorized_keys there"
+        print_message(f"warning: {text}", "warning", stderr=True)
     remove_durably(origin_path(name))
 
 

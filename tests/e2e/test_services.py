@@ -77,7 +77,7 @@ def test_a_new_user_gets_encrypted_backups_and_a_test_message_also_after_a_kill(
     assert "prod-a has broken promises: can be restored" in output, "the age key has no copy"
     assert site.sink.pages or site.sink.received
     assert len(host.exec(f"ls {STORE}/prod-a/data/*/*.age").split()) == 2, "the user's backup, and the service's"
-    assert machine.run("readlink prod-a.yaml; find backups .local -type f").split() == [FILE]
+    assert machine.run("cmp first prod-a.yaml; find backups .local -type f") == ""
     assert machine.run("etcd-flows service install prod-a").count("nothing was changed") == 1
 
 
@@ -119,7 +119,7 @@ def test_the_users_commands_have_the_services_state_and_the_users_files(site: Si
     assert machine.host.exec(f"find {HOME} /var/tmp -name 'snapshot.db' -o -name 'billing*'") == ""
     assert len(machine.snapshot_ids(STORE)) == 3
 
-    machine.run("""sudo sed 's|"H H/6 |"* * |' prod-a.yaml >new && mv new prod-a.yaml""")
+    machine.run("""sed -i 's|"H H/6 |"* * |' prod-a.yaml""")
     assert "service install prod-a.yaml" in machine.run("etcd-flows check-cluster prod-a", code=3)
     machine.run_documented_commands("install")
     assert '"* * * * *"' in machine.host.read(FILE)

@@ -7,28 +7,29 @@ import shlex
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import click
 
 from deployments.cli.command_builder import CommandWithExamples
-from deployments.cli.output import print_blocks, print_message
-from deployments.service.install import ServicePlan, plan_installation
+from deployments.cli.output import print_blocks, print_message, show_progress
+from deployments.service.confirmation import Confirmation
+from deployments.service.install import plan_installation
 from deployments.service.layout import (
     CLUSTERS_DIR,
     CURRENT_PROGRAM,
+    belongs_to_service,
     find_service_file,
     is_service_file,
     list_service_files,
 )
-from deployments.service.origin import read_origin
 from deployments.service.runs import SERVICE_SERVER, find_service_api
 from deployments.service.switch import find_sudo
-from deployments.service.system import RESUME_REMEDY, Account
+from deployments.service.system import RESUME_REMEDY, Account, ServicePlan
 from deployments.service.uninstall import plan_removal
 from deployments.service.unit import SERVE_UNIT, choose_unit
-from tasks.base.config.load import find_cluster_file, is_cluster_path
+from tasks.base.config.load import ClusterFileError, find_cluster_file, is_cluster_path
 from tasks.base.messages import NO_CLUSTER, Command, Message
 from tasks.base.output.blocks import Headline, LabelledLines, Notes
 from tasks.errors import EtcdFlowsError, InputError, LockHeld
@@ -45,28 +46,41 @@ _CONTINUE_AS_ROOT = (
 _plan_option = click.option("--plan", "plan_only", is_flag=True, help="Show the steps, and change nothing.")
 
 
-@click.command("install", cls=CommandWithExamples, examples=("prod-a", "prod-a --plan", ""))
+@click.command("install", cls=CommandWithExamples, examples=("prod-a", "repo/prod-a.yaml --plan", ""))
 @click.argument("clusters", nargs=-1, metavar="[CLUSTER]...")
+@click.option(
+    "--confirm",
+    "confirmed",
+    multiple=True,
+    metavar="NAME",
+    help="The cluster's name, if its handover needs a confirmation. Default: ask on a terminal. Repeatable.",
+)
 @_plan_option
-def run_service_install(clusters: Sequence[str], *, plan_only: bool) -> int:
+def run_service_install(clusters: Sequence[str], *, confirmed: tuple[str, ...], plan_only: bool) -> int:
     """Install or upgrade the service that runs the schedules and the UI.
 
-    Copies this program to where only root can write, and creates an account, its SSH key and a unit of systemd. Each
-    CLUSTER's file, keys and state go to the service, which then takes a backup, checks the cluster, and sends a test
-    message. Your commands for that cluster run as the service from then on.
+    Copies this program to where only root can write, and creates an account, its SSH keys and a unit of systemd. The
+    service gets each CLUSTER's file, secrets and state, and access to its hosts. Your commands for that cluster run as
+    the service from then on. Run this again to hand over a changed file or secret; it does only what has changed.
+
+    On a machine that replaces a lost one, it also takes the current cluster file and the CA from the backups.
 
     It calls sudo itself, so that it can use your ssh-agent and the secrets in your environment.
     """
     _check_systemd_runs()
     if os.geteuid() != 0:
         return _continue_as_root()
-    with _one_at_a_time():
+    with _one_at_a_time(), show_progress():
         operator, files = _find_operator_and_files(clusters)
         if not files and not list_service_files() and choose_unit() == SERVE_UNIT:
             example = Command("service install", cluster="prod-a")
             raise InputError("the service has no cluster yet", remedy=Message("name one, as in: ", example))
-        plan = plan_installation(operator, files)
-        _apply(plan, Command("service install", *clusters, cluster=NO_CLUSTER), plan_only=plan_only)
+        plan = plan_installation(operator, files, Confirmation(confirmed, plan_only))
+        _apply(
+            plan,
+            Command("service install", *clusters, *(f"--confirm={name}" for name in confirmed), cluster=NO_CLUSTER),
+            plan_only=plan_only,
+        )
     if not plan_only:
         _print_summary(has_changed=bool(plan.steps))
     return 0
@@ -77,7 +91,7 @@ def run_service_install(clusters: Sequence[str], *, plan_only: bool) -> int:
 def run_service_uninstall(*, plan_only: bool) -> int:
     """Remove the service, and keep all keys and backups.
 
-    Each cluster's file, state and backups return to the user who has installed it. The clusters keep running, but
+    Each cluster's state and backups return to the user who has installed it. The clusters keep running, but
     nothing backs them up or renews their certificates any more.
     """
     _check_systemd_runs()
@@ -110,7 +124,7 @@ def _continue_as_root() -> int:
 def _find_operator_and_files(clusters: Sequence[str]) -> tuple[Account, list[Path]]:
     """Return the user whose clusters and logins these are: the one who has called sudo, unless the files are root's."""
     operator = Account.from_uid(int(os.environ.get("SUDO_UID", 0)))
-    files = [_find_file(cluster, operator.uid) for cluster in dict.fromkeys(clusters)]
+    files = [_find_file(cluster) for cluster in dict.fromkeys(clusters)]
     if not os.environ.get(_OPERATOR_VARIABLE):
         if any(not is_service_file(file) and file.exists() and file.stat().st_uid == 0 for file in files):
             operator = Account.from_uid(0)
@@ -119,12 +133,15 @@ def _find_operator_and_files(clusters: Sequence[str]) -> tuple[Account, list[Pat
     return Account(operator.name, operator.uid, operator.gid, Path(os.environ.get("HOME") or operator.home)), files
 
 
-def _find_file(cluster: str, uid: int) -> Path:
-    """A name means the service's file, not some old copy, unless a file has replaced the link that this user had."""
-    service_file, origin = find_service_file(cluster), read_origin(cluster)
-    if service_file is None or is_cluster_path(cluster):
+def _find_file(cluster: str) -> Path:
+    """A name means the user's file if they have one here; for a cluster that was put there by hand, the service's."""
+    service_file = None if is_cluster_path(cluster) else find_service_file(cluster)
+    if service_file is None:
         return find_cluster_file(cluster, os.environ)
-    return origin.file if origin and origin.uid == uid and origin.file.is_file() else service_file
+    with suppress(ClusterFileError):
+        if belongs_to_service(file := find_cluster_file(cluster, os.environ)):
+            return file
+    return service_file
 
 
 @contextmanager
@@ -170,7 +187,7 @@ def _apply(plan: ServicePlan, command: Command, *, plan_only: bool) -> None:
 
 def _print_summary(*, has_changed: bool) -> None:
     lines = [
-        ("cluster files", f"{CLUSTERS_DIR}; edit them with sudoedit"),
+        ("cluster files", f"{CLUSTERS_DIR}; hand over yours with this command, or use sudoedit"),
         ("log", f"journalctl -u {choose_unit().name}"),
     ]
     if api := find_service_api():

@@ -7,6 +7,7 @@ import yaml
 
 from tasks.base.config.cluster import Cluster, Host
 from tasks.base.config.yaml_reader import YamlLoader
+from tasks.base.local.service_account import is_service_account
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.progress import report_phase
 from tasks.base.run import task
@@ -124,7 +125,12 @@ def format_removal_next_step(cluster: Cluster, host: Host) -> Message:
     location = "the cluster file"
     if cluster.source:
         location = f"{cluster.source}{_format_host_lines(cluster.source.read_text(), host.name)}"
-    return Message(f"delete {host.name} from {location}, then run: ", Command("bootstrap-cluster", cluster=cluster))
+    bootstrap = Command("bootstrap-cluster", cluster=cluster)
+    if is_service_account():
+        install = Command("service install", cluster=cluster.source.stem if cluster.source else cluster).in_backticks
+        text = f"delete {host.name} from the cluster file. Remove the service's key from that host with "
+        return Message(text, install, ", then run: ", bootstrap)
+    return Message(f"delete {host.name} from {location}, then run: ", bootstrap)
 
 
 def _format_host_lines(file_text: str, host_name: str) -> str:
