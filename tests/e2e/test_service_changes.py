@@ -26,7 +26,7 @@ from tests.support.prefect.operator_host import HOME, PACKAGES, OperatorHost
 from tests.support.skips import NOT_RUN
 from tests.support.stores.s3_servers import OWNER, install_s3_servers, run_rclone
 
-# Extended: it takes about ten minutes. tests/unit/test_service.py has the decisions.
+# Extended: it takes about eight minutes. tests/unit/test_service.py has the decisions.
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
 
 #: This machine, for lab hosts.
@@ -217,7 +217,7 @@ def test_a_restarted_service_has_a_recorder_at_once(site: Site) -> None:
 def test_a_removed_host_keeps_no_key(site: Site) -> None:
     assert INSTALL in site.run(f"etcd-flows remove-member prod-a {site.members[4].name} --confirm prod-a")
     site.edit_file(hosts=site.read_file()["hosts"][:4])
-    site.run(INSTALL)
+    site.run(f"{INSTALL} && {BOOTSTRAP}")
     assert ["etcd-flows@" in member.read(AUTHORIZED_KEYS) for member in site.members] == [True] * 4 + [False]
 
 
