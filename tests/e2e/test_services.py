@@ -119,7 +119,7 @@ def test_the_users_commands_have_the_services_state_and_the_users_files(site: Si
     assert machine.host.exec(f"find {HOME} /var/tmp -name 'snapshot.db' -o -name 'billing*'") == ""
     assert len(machine.snapshot_ids(STORE)) == 3
 
-    machine.run("""sed -i 's|"H H/6 |"* * |' prod-a.yaml""")
+    machine.run("""sed -i 's|"H H/6 |"* * |' prod-a.yaml; sync prod-a.yaml .""")  # a power cut follows
     assert "service install prod-a.yaml" in machine.run("etcd-flows check-cluster prod-a", code=3)
     machine.run_documented_commands("install")
     assert '"* * * * *"' in machine.host.read(FILE)
