@@ -10,7 +10,7 @@ from tasks.base.copy_id import CopyId
 from tasks.base.messages import NO_CLUSTER, Command, Message, Wording
 from tasks.base.output.blocks import Block, CommandLine, Headline, Notes, Text
 from tasks.base.output.report import RenderOnly, ReportPart
-from tasks.data.copies.missing_data import build_key_comparison_command
+from tasks.data.cluster.commands import build_key_comparison_command
 from tasks.machines.plans.model import Outcome, Plan, PreviousDataVerdict, StoredDataDir
 from tasks.operations.maintenance.old_data_dirs import DataDirPruning, OldDataDir, describe_old_data_dir
 from tasks.operations.membership.join import MemberJoin

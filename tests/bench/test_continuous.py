@@ -17,7 +17,6 @@ from statistics import median, quantiles
 from typing import Any
 
 from tasks.data.snapshots import CatalogEntry, ChangeWatcher
-from tasks.data.snapshots.catalog import extend_entry_to_last_change
 from tasks.data.snapshots.download.fetch import download_snapshot
 from tasks.data.snapshots.format.codec import SnapshotCodec, compress_and_encrypt
 from tasks.data.snapshots.stores.directory import DirectoryStore
@@ -172,7 +171,7 @@ def test_costs_of_a_continuous_backup_are_measured(make_members: Callable[..., l
                     run.wait()
     catalog = read_store_catalog(store)
     (entry,), segments = catalog.entries, catalog.segments
-    moment = extend_entry_to_last_change(entry, segments)
+    moment = entry.extend_to_last_change(segments)
     assert moment.segment_chain
 
     def get(catalog_entry: CatalogEntry) -> None:

@@ -52,7 +52,7 @@ from tasks.base.output.blocks import Block, CommandLine, Headline, Text
 from tasks.base.output.report import Report
 from tasks.data.cluster.keyspace import prefix_key_range
 from tasks.data.kubernetes.keys import DEFAULT_KUBERNETES_PREFIX, normalize_registry_prefix
-from tasks.data.snapshots.format.signing import format_public_key, load_or_create_signing_key
+from tasks.data.snapshots import Keyring
 from tasks.errors import AccessDenied, EtcdFlowsError, HostError, InputError
 from tasks.machines.etcd.connect import connect_member, connect_to_members, find_reachable_members
 
@@ -357,7 +357,7 @@ def _choose_client_port(host: Host, environ: Mapping[str, str]) -> int:
 
 def _write_cluster_file(cluster: Cluster, file: Path, text: str) -> None:
     """Write a file that ends with the section ``snapshots``, and list this machine's signing key there."""
-    public_key = format_public_key(load_or_create_signing_key(cluster))
+    public_key = Keyring(cluster).ensure_public_key()
     signing_section = render_signing_section(public_key, describe_local_user())
     write_output_files([OutputFile(file, (text + signing_section).encode(), 0o644)], _TAKEN_NAME_REMEDY)
 

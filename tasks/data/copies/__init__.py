@@ -48,8 +48,6 @@ lazy from tasks.data.copies.lost_keys import LostKeys, list_reported_lost_keys
 lazy from tasks.data.copies.missing_data import (
     ClusterComparison,
     MissingData,
-    build_confirmation_command,
-    build_key_comparison_command,
     compare_serving_cluster,
     list_pin_reminders,
 )
@@ -95,8 +93,6 @@ __all__ = [
     "UnreadCopy",
     "UnreadReason",
     "assess_newest_backup",
-    "build_confirmation_command",
-    "build_key_comparison_command",
     "compare_new_backup",
     "compare_serving_cluster",
     "fetch_source",

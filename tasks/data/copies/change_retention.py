@@ -4,7 +4,7 @@ import math
 from collections.abc import Iterable
 from itertools import groupby, pairwise
 
-from tasks.data.snapshots.catalog import Catalog, extend_entry_to_last_change
+from tasks.data.snapshots.catalog import Catalog
 from tasks.data.snapshots.format.manifest import Manifest
 from tasks.data.snapshots.segments.files import ChangeSegment
 from tasks.machines.etcd.members import UNUSED_AUTH
@@ -63,7 +63,7 @@ def find_segments_before_base(catalog: Catalog, keep: float, now: float) -> list
         None,
     )
     if base:
-        chain = extend_entry_to_last_change(base, catalog.segments).segment_chain
+        chain = base.extend_to_last_change(catalog.segments).segment_chain
         later = set(chain.segments_since(base.manifest.revision_min) if chain else ())
         expired |= {
             segment

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Command, Message
+from tasks.data.cluster.commands import build_key_comparison_command
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry
 from tasks.data.snapshots.format.manifest import Manifest
 from tasks.data.snapshots.format.marks import Pin
@@ -39,7 +40,7 @@ class LostKeys:
 
     def compare_command(self, cluster: Cluster) -> Command:
         """Return the command that shows what was deleted, and changes nothing."""
-        return Command("restore-keys", "--from", self.snapshot, "--prefix", "", cluster=cluster)
+        return build_key_comparison_command(cluster, self.snapshot)
 
     def remedy(self, cluster: Cluster) -> Message:
         """Return what the operator can do."""

@@ -10,7 +10,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.copy_id import CopyId
 from tasks.base.findings import Finding
 from tasks.base.messages import Command, Message
-from tasks.base.overrides import Override
+from tasks.data.cluster.commands import build_confirmation_command, build_key_comparison_command
 from tasks.data.copies.data_copy import DataCopy, describe_copies
 from tasks.data.copies.inventory import Inventory, explain_head
 from tasks.data.copies.reset_check import look_for_reset
@@ -193,13 +193,3 @@ def _find_pins_about_data(catalogs: Sequence[Catalog]) -> dict[str, str]:
 def _build_reminder(cluster: Cluster, snapshot_id: str, text: str, ending: Message) -> Finding:
     remedy = Message("to see which keys differ: ", build_key_comparison_command(cluster, snapshot_id), "; ", ending)
     return Finding("warning", "backups", text, None, remedy)
-
-
-def build_key_comparison_command(cluster: Cluster | str, snapshot_name: str) -> Command:
-    """Return the command that lists the keys in which a snapshot differs from the cluster, and changes none."""
-    return Command("restore-keys", "--from", snapshot_name, "--prefix", "", cluster=cluster)
-
-
-def build_confirmation_command(cluster: Cluster) -> Command:
-    """Return the command with which the operator confirms that the cluster's data is right."""
-    return Command("snapshot-backup", "--accept", Override.CURRENT_DATA, cluster=cluster)

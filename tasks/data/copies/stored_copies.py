@@ -12,7 +12,7 @@ from datetime import datetime
 from tasks.base.config.backup_age import CLOCK_SKEW_TOLERANCE
 from tasks.data.copies.data_copy import DataCopy, Difference
 from tasks.data.copies.inventory import ClusterRevision, Decision, Inventory, build_inventory, list_restore_decisions
-from tasks.data.snapshots.catalog import Catalog, CatalogEntry, extend_entry_to_last_change
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry
 from tasks.data.snapshots.format.manifest import IMPORTED_KINDS, Manifest
 from tasks.data.snapshots.format.marks import VERIFICATION_LEVELS, Equal, Mark, Split, list_splits
 from tasks.data.snapshots.segments.chains import SEGMENT_TIME_SLACK_SECONDS
@@ -79,7 +79,7 @@ def list_stored_copies(catalogs: Sequence[Catalog]) -> StoredCopies:
         for entry in catalog.entries:
             if not _is_in_inventory(entry, marks[entry.id]):
                 continue
-            extended = extend_entry_to_last_change(entry, catalog.segments)
+            extended = entry.extend_to_last_change(catalog.segments)
             for state in [entry, extended] if extended.revision > entry.revision else [entry]:
                 entries[state.name] = max(entries.get(state.name, state), state, key=_verification_rank)
     copies = tuple(describe_entry(entry, marks[entry.id]) for entry in entries.values())

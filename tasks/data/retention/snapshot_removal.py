@@ -29,7 +29,6 @@ from tasks.data.copies.retention_rules import decide_retention
 from tasks.data.retention.findings import future_dated_findings, stopped_retention_finding
 from tasks.data.retention.object_removal import RemoveStoreObjects, remove_objects
 from tasks.data.snapshots import Catalog, ChangeSegment, StorePhase
-from tasks.data.snapshots.catalog import extend_entry_to_last_change
 from tasks.data.snapshots.format.manifest import manifest_key
 from tasks.data.snapshots.stores.base import PARALLEL_STORE_READS, ObjectInfo, SnapshotStore
 from tasks.data.snapshots.stores.cluster_stores import build_store_copy_command
@@ -254,7 +253,7 @@ def find_expired_segments(catalog: Catalog, settings: ContinuousBackupSettings, 
     if settings.interval:
         return find_segments_before_base(catalog, keep_seconds, now.timestamp())
     newest = catalog.newest_backup
-    state = extend_entry_to_last_change(newest, catalog.segments) if newest else None
+    state = newest.extend_to_last_change(catalog.segments) if newest else None
     only_copies = set(state.segments) if state and state.revision > state.manifest.revision_min else set()
     old_segments = (segment for segment in catalog.segments if segment.ended < now.timestamp() - keep_seconds)
     return [segment for segment in old_segments if segment not in only_copies]

@@ -9,8 +9,9 @@ from dataclasses import replace
 from tasks.base.messages import Command, Message
 from tasks.base.next_steps import NextStep, run_step
 from tasks.base.output.units import plural
+from tasks.data.cluster.commands import build_confirmation_command, build_key_comparison_command
 from tasks.data.cluster.state import ClusterState
-from tasks.data.copies import DataCopy, MissingData, build_confirmation_command, build_key_comparison_command
+from tasks.data.copies import DataCopy, MissingData
 from tasks.health.advice.evidence import Evidence
 from tasks.health.advice.model import Advice
 from tasks.health.advice.steps import (

@@ -7,9 +7,10 @@ from tasks.base.next_steps import NextStep, run_step
 from tasks.base.output.units import plural
 from tasks.base.overrides import Override
 from tasks.data.cluster import faults
+from tasks.data.cluster.commands import build_confirmation_command
 from tasks.data.cluster.member_ids import find_members_left_behind
 from tasks.data.cluster.state import UNMANAGED_TIMELINE, ClusterState
-from tasks.data.copies import MissingData, build_confirmation_command
+from tasks.data.copies import MissingData
 from tasks.health.advice.evidence import Evidence, Membership
 from tasks.health.advice.model import Advice
 from tasks.health.advice.network import describe_blocked_connections

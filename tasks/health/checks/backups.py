@@ -13,7 +13,6 @@ from tasks.base.output.units import format_time
 from tasks.base.run import task
 from tasks.data.copies import ClusterComparison, list_pin_reminders, list_reported_lost_keys
 from tasks.data.snapshots import Catalog, Keyring, UnusableNewerData
-from tasks.data.snapshots.catalog import extend_entry_to_last_change
 from tasks.errors import EtcdFlowsError, Refused, StoreElsewhere, join_reasons, join_remedies
 from tasks.health.advice.evidence import NewestBackup
 from tasks.health.advice.live import compare_with_heads
@@ -171,7 +170,7 @@ def late_change_findings(cluster: Cluster, catalogs: Sequence[Catalog], now: flo
     for catalog in catalogs:
         if catalog.newest_backup is None:
             continue
-        stored_until = extend_entry_to_last_change(catalog.newest_backup, catalog.segments).as_of
+        stored_until = catalog.newest_backup.extend_to_last_change(catalog.segments).as_of
         if now - stored_until > CHANGES_LATE_SECONDS:
             text = f"{catalog.store} has no changes after {format_time(stored_until)}"
             remedy = Message("find out why this does not run: ", Command("continuous-backup", cluster=cluster))

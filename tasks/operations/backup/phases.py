@@ -15,7 +15,8 @@ from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.progress import emit
 from tasks.base.output.units import format_age, format_size, plural
 from tasks.base.run import Pending
-from tasks.data.copies import BackupComparison, build_confirmation_command, compare_new_backup
+from tasks.data.cluster.commands import build_confirmation_command
+from tasks.data.copies import BackupComparison, compare_new_backup
 from tasks.data.retention import PruneReview, review_stores
 from tasks.data.snapshots import (
     BackupRequest,

@@ -6,7 +6,6 @@ from datetime import datetime, timedelta
 
 from tasks.base.config.backup_age import is_future_dated
 from tasks.data.snapshots import Catalog, ChangeSegment
-from tasks.data.snapshots.catalog import extend_entry_to_last_change
 
 
 @dataclass(frozen=True)
@@ -97,7 +96,7 @@ def find_outdated_base_snapshot(catalogs: Sequence[Catalog], lineage: str) -> st
         catalog.with_segments(segment for segment in catalog.segments if segment.lineage == lineage).segments
         for catalog in catalogs
     ]
-    states = (extend_entry_to_last_change(entry, index) for entry in snapshots.values() for index in indexes)
+    states = (entry.extend_to_last_change(index) for entry in snapshots.values() for index in indexes)
     followed = (state for state in states if state.segment_chain)
     newest = max(followed, key=lambda state: (state.manifest.revision_min, state.taken_at, state.as_of), default=None)
     if newest is None:

@@ -8,8 +8,8 @@ from tasks.base.copy_id import CopyId
 from tasks.base.messages import Message, Options, Wording
 from tasks.base.output.progress import emit
 from tasks.base.overrides import Override
+from tasks.data.cluster.commands import build_key_comparison_command
 from tasks.data.cluster.safety_snapshot import warn_if_not_required
-from tasks.data.copies import build_key_comparison_command
 from tasks.errors import EtcdFlowsError, Refused, SnapshotDamaged
 from tasks.machines.plans.model import PhaseNeed, PlainAction, RunContext, Step, StoredDataDir
 from tasks.machines.plans.phases import ClusterPhase, report_step

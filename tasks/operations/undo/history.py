@@ -18,7 +18,6 @@ from tasks.base.output.units import plural
 from tasks.data.cluster.keyspace import KeyRange
 from tasks.data.kubernetes.keys import normalize_registry_prefix, parse_kubernetes_metadata
 from tasks.data.snapshots import ChangeSegment, Repository, SegmentContents, open_repository
-from tasks.data.snapshots.catalog import extend_entry_to_last_change
 from tasks.errors import EtcdFlowsError
 from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.etcd.failover import MemberClients
@@ -202,7 +201,7 @@ def _limit_ranges(spans: Sequence[KeyRange]) -> Sequence[KeyRange]:
 def _find_newest_state(repository: Repository, cluster_ids: Sequence[str]) -> str:
     """The name of the newest stored state of an etcd cluster; empty if there is none."""
     states = (
-        extend_entry_to_last_change(entry, catalog.segments)
+        entry.extend_to_last_change(catalog.segments)
         for catalog in repository.catalogs
         for entry in catalog.entries
         if entry.manifest.etcd_cluster_id in cluster_ids and entry.is_selectable

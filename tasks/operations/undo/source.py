@@ -17,7 +17,6 @@ from tasks.base.run import task
 from tasks.data.cluster.keyspace import Keyspace, keyspace_at, open_snapshot_keyspace
 from tasks.data.copies import select_stored_state
 from tasks.data.snapshots import Catalog, CatalogEntry, Repository, open_repository
-from tasks.data.snapshots.catalog import extend_entry_to_last_change
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.machines.etcd.connect import connect_to_members
 from tasks.machines.etcd.failover import MemberClients
@@ -149,7 +148,7 @@ def find_older_backups(
                 for entry in catalog.entries
                 if entry.manifest.etcd_cluster_id == cluster_id and not entry.invalid_reason
                 if entry.kind != "safety"
-                for state in (entry, extend_entry_to_last_change(entry, catalog.segments))
+                for state in (entry, entry.extend_to_last_change(catalog.segments))
             ]
     except EtcdFlowsError as error:
         warn(Message("backups can't be listed: ", error.message))

@@ -11,7 +11,6 @@ from deployments.cli.commands.history_values import print_changes
 from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.messages import Wording
 from tasks.data.snapshots import Repository
-from tasks.data.snapshots.catalog import extend_entry_to_last_change
 from tasks.data.snapshots.segments.files import encode_segment
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import InputError, StoreError
@@ -161,7 +160,7 @@ def test_a_plan_warns_of_sources_that_may_be_removed_before_it_is_applied(tmp_pa
     snapshot = add_stored_snapshot(store, revision_min=10, revision_max=10)
     assert f"snapshots pin {cluster.name} {snapshot.id}" in snapshot_expiry_notes(cluster, only_snapshot(store))[0]
     add_segments(store, make_changes(10, 20, NOW))
-    state = extend_entry_to_last_change(only_snapshot(store), read_store_catalog(store).segments)
+    state = only_snapshot(store).extend_to_last_change(read_store_catalog(store).segments)
     assert "apply this plan before 2026-12-01 14:" in snapshot_expiry_notes(cluster, state)[0]
     add_stored_snapshot(store, pinned=True)
     assert snapshot_expiry_notes(cluster, only_snapshot(store)) == ()

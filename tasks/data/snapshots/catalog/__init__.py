@@ -15,7 +15,6 @@ from tasks.data.snapshots.catalog.listing import read_catalog, read_original_cat
 from tasks.data.snapshots.catalog.missing_keys import list_copies_without_key_evidence, note_missing_keys
 from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry, CatalogState, IgnoredManifest
 from tasks.data.snapshots.catalog.newer_data import UnusableNewerData, newer_data_errors
-from tasks.data.snapshots.catalog.recovery_target import extend_entry_to_last_change
 from tasks.data.snapshots.catalog.status import StoredMark
 
 __all__ = [
@@ -27,7 +26,6 @@ __all__ = [
     "UnusableNewerData",
     "check_nothing_newer_deleted",
     "check_snapshot_listed",
-    "extend_entry_to_last_change",
     "find_deleted_changes",
     "find_named_snapshot",
     "find_recoverable_snapshots",

@@ -3,7 +3,6 @@
 from collections.abc import Iterable
 
 from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.data.snapshots.catalog.recovery_target import extend_entry_to_last_change
 from tasks.data.snapshots.segments.files import SEGMENT_KEY_PREFIX, ChangeSegment, parse_segment_listing
 from tasks.data.snapshots.segments.listing import verify_segment_names
 from tasks.data.snapshots.stores.base import ObjectInfo, VersionHistory, collect_listing
@@ -39,7 +38,7 @@ def find_deleted_changes(catalog: Catalog, originals: VersionHistory) -> tuple[C
     newest, listed = catalog.newest_backup, {segment.key: segment for segment in catalog.segments}
     if newest is None:
         return ()
-    cluster_id, state = newest.manifest.etcd_cluster_id, extend_entry_to_last_change(newest, catalog.segments)
+    cluster_id, state = newest.manifest.etcd_cluster_id, newest.extend_to_last_change(catalog.segments)
     # There may be many versions: list only those after the last change that can be restored.
     restorable_keys = (
         segment.key
@@ -55,7 +54,7 @@ def find_deleted_changes(catalog: Catalog, originals: VersionHistory) -> tuple[C
     if all(segment.until == state.revision for segment in unlisted):
         return ()
     first_versions = verify_segment_names(originals, unlisted).segments
-    recovered = extend_entry_to_last_change(newest, (*catalog.segments, *first_versions))
+    recovered = newest.extend_to_last_change((*catalog.segments, *first_versions))
     if recovered.revision <= state.revision:
         return ()
     return tuple(segment for segment in recovered.segments if segment.key not in listed)

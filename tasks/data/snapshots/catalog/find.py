@@ -15,12 +15,7 @@ from tasks.base.copy_id import CopyId, check_name_unambiguous, is_name_of_snapsh
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.units import format_time, plural
 from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.data.snapshots.catalog.recovery_target import (
-    extend_entry_to_last_change,
-    extend_entry_to_target,
-    find_snapshot_for_target,
-    last_stored_time_before,
-)
+from tasks.data.snapshots.catalog.recovery_target import find_snapshot_for_target, last_stored_time_before
 from tasks.data.snapshots.format.marks import VERIFICATION_LEVELS
 from tasks.errors import InputError, Refused
 
@@ -71,7 +66,7 @@ def _select_revision(catalogs: Sequence[Catalog], entry: CatalogEntry, target: R
         if (candidate.id, candidate.manifest.db_sha256, candidate.invalid_reason) == intact_identity
     ]
     for copy in sorted(copies, key=lambda candidate: candidate.store != entry.store):
-        if extended := extend_entry_to_target(copy, segments[copy.store], target):
+        if extended := copy.extend_to_target(segments[copy.store], target):
             return extended
     raise InputError(
         f"{target} is after snapshot {entry.id}, and no trusted changes between them are stored",
@@ -118,7 +113,7 @@ def check_nothing_newer_deleted(
 ) -> None:
     """Refuse an older state while a newer one was deleted from a store that can recover it."""
     segments = [segment for catalog in catalogs for segment in catalog.segments]
-    reached_revision = extend_entry_to_last_change(newest, segments).revision
+    reached_revision = newest.extend_to_last_change(segments).revision
     for catalog in catalogs:
         for entry in catalog.deleted:
             in_time = until is None or entry.manifest.finished <= until.timestamp()

@@ -203,6 +203,25 @@ class CatalogEntry:
         problems = self.unaccepted_damage or self.list_warnings("missing-key")
         return [problem.id for problem in (*problems, *self.list_warnings("unverified-mark"))]
 
+    def extend_to_target(self, segments: Iterable[ChangeSegment], target: RecoveryTarget) -> CatalogEntry | None:
+        """Return the snapshot with the stored changes up to a later recovery target; None if they are missing."""
+        extended = replace(self, recovery_target=target, segment_chain=self._find_chain(segments))
+        return extended if extended.last_segment else None
+
+    def extend_to_last_change(self, segments: Iterable[ChangeSegment]) -> CatalogEntry:
+        """Return the snapshot with all stored changes that follow it without a gap; unchanged if there are none."""
+        if not (chain := self._find_chain(segments)):
+            return self
+        target = RecoveryTarget(chain.last.until, max(self.manifest.started, chain.last.ended))
+        return replace(self, recovery_target=target, segment_chain=chain)
+
+    def _find_chain(self, segments: Iterable[ChangeSegment]) -> SegmentChain | None:
+        """The segments that follow the snapshot without a gap. None follow data that their cluster has outvoted."""
+        if self.is_outvoted:
+            return None
+        chains = (chain for chain in list_chains(segments) if chain.follows_snapshot(self.manifest))
+        return max(chains, key=lambda chain: chain.last.lineage, default=None)
+
 
 @dataclass(frozen=True)
 class IgnoredManifest:

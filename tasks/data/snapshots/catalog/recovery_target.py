@@ -12,8 +12,6 @@ from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.messages import Command, Message
 from tasks.base.output.units import format_time
 from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.data.snapshots.segments.chains import SegmentChain, list_chains
-from tasks.data.snapshots.segments.files import ChangeSegment
 from tasks.errors import InputError, Refused
 from tasks.machines.timelines.record import MIN_REVISION_BUMP
 
@@ -39,14 +37,14 @@ def find_snapshot_for_target(
         extended
         for entry in entries
         if _is_before_target(entry, target)
-        and (extended := extend_entry_to_target(entry, segments.get(entry.store, ()), target))
+        and (extended := entry.extend_to_target(segments.get(entry.store, ()), target))
     ]
     later = [entry for entry in entries if target.revision and _may_contain_revision(entry, target.revision)]
     if target.revision:
         _check_revision_unambiguous([*_without_duplicate_states(earlier, catalogs, target.revision), *later], target)
     if earlier:
         return max(earlier, key=lambda entry: (not entry.manifest.alarm, entry.taken_at, entry.verified))
-    states = [extend_entry_to_last_change(entry, segments.get(entry.store, ())) for entry in entries]
+    states = [entry.extend_to_last_change(segments.get(entry.store, ())) for entry in entries]
     if later:
         nearest = min(later, key=lambda entry: (entry.manifest.alarm, entry.manifest.revision_min, entry.taken_at))
         return replace(nearest, missing_state_remedy=_earlier_state_remedy(states, target))
@@ -85,7 +83,7 @@ def find_snapshot_for_target(
 
 def last_stored_time_before(catalogs: Iterable[Catalog], entry: CatalogEntry, target: RecoveryTarget) -> float:
     """Return the Unix time of the last stored state at or before the target revision; 0 if there is none."""
-    states = (extend_entry_to_last_change(state, catalog.segments) for catalog in catalogs for state in catalog.entries)
+    states = (state.extend_to_last_change(catalog.segments) for catalog in catalogs for state in catalog.entries)
     same_cluster = (state for state in states if state.manifest.etcd_cluster_id == entry.manifest.etcd_cluster_id)
     return max((state.as_of for state in same_cluster if state.revision <= target.revision), default=0.0)
 
@@ -102,34 +100,6 @@ def _earlier_state_remedy(states: Sequence[CatalogEntry], target: RecoveryTarget
         return "use a later state: the first stored state is newer than the requested one"
     last = max(before, key=lambda state: (not state.manifest.alarm, state.as_of))
     return f"to use the last state that was stored before it ({RecoveryTarget(time=last.as_of)}), specify {last.name}"
-
-
-def extend_entry_to_target(
-    entry: CatalogEntry, segments: Iterable[ChangeSegment], target: RecoveryTarget
-) -> CatalogEntry | None:
-    """Return the snapshot with the stored changes up to a later recovery target; None if they are missing."""
-    chain = _find_chain_after(entry, segments)
-    extended = replace(entry, recovery_target=target, segment_chain=chain)
-    return extended if extended.last_segment else None
-
-
-def extend_entry_to_last_change(entry: CatalogEntry, segments: Iterable[ChangeSegment]) -> CatalogEntry:
-    """Return the snapshot with all stored changes that follow it without a gap; unchanged if there are none."""
-    if not (chain := _find_chain_after(entry, segments)):
-        return entry
-    return replace(
-        entry,
-        recovery_target=RecoveryTarget(chain.last.until, max(entry.manifest.started, chain.last.ended)),
-        segment_chain=chain,
-    )
-
-
-def _find_chain_after(entry: CatalogEntry, segments: Iterable[ChangeSegment]) -> SegmentChain | None:
-    """The segments that follow a snapshot without a gap. None follow data that their cluster has outvoted."""
-    if entry.is_outvoted:
-        return None
-    chains = (chain for chain in list_chains(segments) if chain.follows_snapshot(entry.manifest))
-    return max(chains, key=lambda chain: chain.last.lineage, default=None)
 
 
 def _is_before_target(entry: CatalogEntry, target: RecoveryTarget) -> bool:

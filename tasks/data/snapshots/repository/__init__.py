@@ -27,7 +27,6 @@ from tasks.data.snapshots.catalog import (
     Catalog,
     CatalogEntry,
     check_snapshot_listed,
-    extend_entry_to_last_change,
     find_named_snapshot,
     note_missing_keys,
     read_catalog,
@@ -490,7 +489,7 @@ def _find_other_copy(catalogs: Sequence[Catalog], entry: CatalogEntry) -> Catalo
 def newest_stored_time(catalog: Catalog) -> float:
     """Return the Unix time of the newest state that a store can restore; 0 if it has no regular backup."""
     regular = (entry for entry in catalog.entries if entry.is_regular_backup)
-    return max((extend_entry_to_last_change(entry, catalog.segments).as_of for entry in regular), default=0.0)
+    return max((entry.extend_to_last_change(catalog.segments).as_of for entry in regular), default=0.0)
 
 
 @contextmanager

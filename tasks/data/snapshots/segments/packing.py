@@ -17,7 +17,7 @@ from tasks.base.messages import Message, Wording
 from tasks.base.output.progress import emit
 from tasks.base.output.units import plural
 from tasks.base.run import task
-from tasks.data.snapshots.catalog import Catalog, extend_entry_to_last_change
+from tasks.data.snapshots.catalog import Catalog
 from tasks.data.snapshots.format.signing import SigningKey, ensure_signing_key, format_public_key
 from tasks.data.snapshots.repository import open_repository
 from tasks.data.snapshots.segments.files import (
@@ -111,7 +111,7 @@ def _list_segments_after_newest_snapshot(catalog: Catalog) -> set[ChangeSegment]
     newest = catalog.newest_backup
     if newest is None:
         return set()
-    later = extend_entry_to_last_change(newest, catalog.segments).segments
+    later = newest.extend_to_last_change(catalog.segments).segments
     return {segment for segment in later if segment.until > newest.manifest.revision_min}
 
 
