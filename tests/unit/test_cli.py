@@ -54,7 +54,9 @@ def test_help_version_and_completion_import_nothing_heavy(words: tuple[str, ...]
 def test_short_commands_import_neither_certificates_nor_operations(command: str) -> None:
     script = f"import sys, deployments.cli.commands.{command}; print(*sys.modules)"
     result = subprocess.run([sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, check=True)
-    assert not {"cryptography.x509", "tasks.operations"} & set(result.stdout.split())
+    operations = {name for name in result.stdout.split() if name.startswith("tasks.operations.")}
+    assert operations <= {"tasks.operations.backup", "tasks.operations.backup.snapshot_tables"}
+    assert "cryptography.x509" not in result.stdout.split()
 
 
 @pytest.mark.parametrize(

@@ -37,13 +37,13 @@ from tasks.machines.pki.certificates import (
     describe_certificate,
     format_utc_minute,
     has_public_key,
-    host_cert_specs,
     is_expiring_soon,
     is_issued_by,
     parse_pem_certificates,
     required_sans,
 )
 from tasks.machines.pki.client import is_configured_cert_needed, read_client_cert_expiry
+from tasks.machines.pki.host_specs import host_cert_specs
 
 #: Every flow renews certificates that expire within this time; renew-certificates renews them much earlier.
 URGENT_RENEWAL_WINDOW = timedelta(days=7)

@@ -196,7 +196,7 @@ class ChangeRecorder:
                 point = self._resumed_point = self._find_resume_point(repository, members)
                 if point is None:
                     return
-                writer = SegmentWriter.for_repository(repository)
+                writer = repository.create_segment_writer()
                 follow = partial(self._follow_member, members.cluster_id, point, writer, file_version)
                 members.call_with_failover(follow)
 
@@ -324,7 +324,7 @@ class ChangeRecorder:
         def record() -> None:
             try:
                 with Repository.connect(cluster) as repository, self._source.connect(cluster) as members:
-                    writer = SegmentWriter.for_repository(repository)
+                    writer = repository.create_segment_writer()
                     members.call_with_failover(partial(follow, writer))
             except EtcdFlowsError as error:
                 emit("warning", Message(error.message, "; no changes are stored until the snapshot is complete"))

@@ -18,7 +18,8 @@ from tasks.machines.hosts.env_file import render_env_file
 from tasks.machines.hosts.service_logs import find_failure_in_log
 from tasks.machines.install.config import render_etcd_env
 from tasks.machines.pki.authority import CertificateAuthority
-from tasks.machines.pki.certificates import KEY_GENERATORS, certificate_to_pem, create_ca_certificate, host_cert_specs
+from tasks.machines.pki.certificates import KEY_GENERATORS, certificate_to_pem, create_ca_certificate
+from tasks.machines.pki.host_specs import host_cert_specs
 from tasks.machines.pki.writing import WriteCertificates, issue_and_write_certificates
 from tasks.machines.releases.etcd_versions import minor_version_of
 from tasks.machines.ssh.scripts import FileWrite, load_script, shell_assignments

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tasks.machines.pki.authority import load_ca
-from tasks.machines.pki.certificates import host_cert_specs
+from tasks.machines.pki.host_specs import host_cert_specs
 from tests.lab.system import wait_until
 from tests.support.etcd.loopback import NAMES, LoopbackCluster
 

@@ -7,7 +7,7 @@ import pytest
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.local.state_dir import make_private_dir
-from tasks.data.snapshots import Repository, SegmentWriter
+from tasks.data.snapshots import Repository
 from tasks.data.snapshots.capture.segment_backlog import prepare_segment_backlog_dir, upload_permitted_backlog
 from tasks.data.snapshots.format.signing import SigningKey, ensure_signing_key, format_public_key
 from tasks.data.snapshots.segments.files import encode_segment, read_segment
@@ -34,7 +34,7 @@ def upload_backlog(cluster: Cluster, store: SnapshotStore) -> None:
 
 
 def write_next_segment(cluster: Cluster, store: SnapshotStore) -> None:
-    writer = SegmentWriter.for_repository(Repository(cluster, {store.name: store}))
+    writer = Repository(cluster, {store.name: store}).create_segment_writer()
     writer.write(make_changes(20, 30, NOW))
 
 

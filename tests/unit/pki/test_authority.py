@@ -19,7 +19,8 @@ from tasks.base.local import state_dir
 from tasks.errors import InputError, MultipleErrors, PkiError
 from tasks.machines.pki import certificates as signing
 from tasks.machines.pki.authority import CertificateAuthority, create_ca, import_ca_certificate, load_ca
-from tasks.machines.pki.certificates import CertificateSpec, certificate_to_pem, host_cert_specs
+from tasks.machines.pki.certificates import CertificateSpec, certificate_to_pem
+from tasks.machines.pki.host_specs import host_cert_specs
 from tasks.machines.pki.plan import plan_certificates
 from tasks.machines.pki.renewal import host_cert_path, host_key_path
 from tests.support.pki.factory import NOW, InMemoryDisk, make_cluster, make_pki

@@ -20,12 +20,12 @@ from tasks.machines.pki.certificates import (
     HOST_CERT_NAMES,
     certificate_sans,
     create_ca_certificate,
-    host_cert_specs,
     host_sans,
     new_certificate_builder,
     sign_certificate,
 )
 from tasks.machines.pki.client import ensure_client_certificate
+from tasks.machines.pki.host_specs import host_cert_specs
 from tasks.machines.pki.plan import PkiPlan, plan_certificates
 from tasks.machines.pki.removal import removable_pki_files
 from tasks.machines.pki.renewal import (

@@ -10,7 +10,6 @@ from tasks.base.config.setting_history import SettingHistory
 from tasks.base.run import Run
 from tasks.data.snapshots import judge_cluster_file, open_repository
 from tasks.data.snapshots.format.signing import SigningKey, format_public_key
-from tasks.data.snapshots.repository.run_signers import trust_signers_for_run
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text
 from tests.support.snapshots.store_builder import KEY, UNTRUSTED_KEY, add_stored_snapshot
@@ -38,7 +37,7 @@ def back_up(directory: Path, *backups: tuple[SigningKey, Cluster]) -> list[str]:
 
 def list_ids(cluster: Cluster, *signers: SigningKey, only_latest: bool = False) -> list[str]:
     with Run(), open_repository(cluster, only_latest=only_latest) as repository:
-        (catalog,) = trust_signers_for_run(repository, list(map(format_public_key, signers))).catalogs
+        (catalog,) = repository.with_signers(list(map(format_public_key, signers))).catalogs
         return sorted(entry.id for entry in catalog.entries)
 
 

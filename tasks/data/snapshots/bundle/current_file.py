@@ -7,7 +7,6 @@ loses nothing of it. The comparison itself is in :mod:`tasks.base.config.setting
 import re
 import shlex
 import socket
-from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -28,15 +27,15 @@ from tasks.base.config.setting_history import (
     SettingHistory,
     compare_with_history,
     is_in_sections,
-    list_key_uses,
 )
-from tasks.base.config.shared_settings import PRESENT, compute_digest, name_item
+from tasks.base.config.shared_settings import compute_digest, name_item
 from tasks.base.copy_id import parse_snapshot_id_time
 from tasks.base.messages import Command, Message
 from tasks.base.overrides import Override
-from tasks.data.snapshots.catalog import Catalog, CatalogEntry, read_catalog
+from tasks.data.snapshots.catalog import Catalog, read_catalog
 from tasks.data.snapshots.format.age_keys import load_recipients
-from tasks.data.snapshots.format.manifest import IMPORTED_KINDS, Manifest, manifest_key
+from tasks.data.snapshots.format.history import extract_history, get_id_second, is_in_order, list_encryption_settings
+from tasks.data.snapshots.format.manifest import Manifest, manifest_key
 from tasks.data.snapshots.format.signing import (
     format_public_key,
     load_signing_key,
@@ -71,7 +70,7 @@ def judge_cluster_file(cluster: Cluster, *histories: SettingHistory, members: It
 
 def judge_by_catalogs(cluster: Cluster, catalogs: Collection[Catalog]) -> FileStatus:
     """Like :func:`judge_cluster_file`, with the histories in catalogs, and the members of their newest backup."""
-    manifests = [entry.manifest for catalog in catalogs for entry in catalog.entries if _is_in_order(entry.manifest)]
+    manifests = [entry.manifest for catalog in catalogs for entry in catalog.entries if is_in_order(entry.manifest)]
     newest = max(manifests, key=lambda manifest: manifest.id, default=None)
     members = cluster.file_status.file.members or [member.name for member in (newest.members if newest else ())]
     return judge_cluster_file(cluster, *(extract_history(catalog.entries) for catalog in catalogs), members=members)
@@ -84,7 +83,7 @@ def _read_file_settings(cluster: Cluster) -> FileSettings:
     if not cluster.hosts:
         unknown_sections += ["restore", *RESTART_HOOKS]
     try:
-        digests |= _list_encryption_settings(load_recipients(cluster.snapshots))
+        digests |= list_encryption_settings(load_recipients(cluster.snapshots))
     except EtcdFlowsError:  # they follow from an identity that this machine lacks
         unknown_sections.append(ENCRYPTION)
     with suppress(EtcdFlowsError):
@@ -93,11 +92,6 @@ def _read_file_settings(cluster: Cluster) -> FileSettings:
     copy_id = compute_digest(f"{signer} {cluster.source.name if cluster.source else ''}")
     location = f"{socket.gethostname()}:{cluster.source.absolute()}" if cluster.source else ""
     return FileSettings(digests, copy_id, tuple(unknown_sections), cluster.settings_with_defaults, signer, location)
-
-
-def _list_encryption_settings(recipients: Collection[str]) -> dict[str, str]:
-    digests = {name_item(RECIPIENTS, key): PRESENT for key in recipients or (PLAIN_DATA,)}
-    return digests | ({ENCRYPTION: PRESENT} if recipients else {})
 
 
 def list_retired_keys(status: FileStatus, recipients: Collection[str]) -> list[str]:
@@ -110,45 +104,6 @@ def list_retired_keys(status: FileStatus, recipients: Collection[str]) -> list[s
     return sorted(key for key in recipients or (PLAIN_DATA,) if name_item(RECIPIENTS, key) in status.outdated)
 
 
-def extract_history(backups: Iterable[SignedManifest | CatalogEntry]) -> SettingHistory:
-    """Return the history in the manifests of one store. Pure.
-
-    A manifest has none if 0.3.0 has written it, or a machine that can't read the store; then its recipients count. If
-    these are earlier ones, they may be those of an outdated file, and drop only the keys that its machine has used.
-    """
-    ordered = sorted(
-        (backup for backup in backups if _is_in_order(backup.manifest)), key=lambda backup: backup.manifest.id
-    )
-    recorded = [backup.manifest for backup in ordered if backup.manifest.setting_history]
-    # The order of ids within one second is random.
-    newest = [manifest for manifest in recorded if _get_second(manifest.id) == _get_second(recorded[-1].id)]
-    history = SettingHistory(frozenset(line for manifest in newest for line in manifest.setting_history))
-    used_sets, names_by_signer, previous = set[frozenset[str]](), defaultdict[str, set[str]](set), None
-    for backup in ordered:
-        manifest, signer = backup.manifest, backup.signer
-        if previous == (manifest.recipients, signer) and not manifest.setting_history:
-            continue
-        previous = None if manifest.setting_history else (manifest.recipients, signer)
-        digests = _list_encryption_settings(manifest.recipients)
-        is_new = bool(manifest.recipients) and frozenset(digests) not in used_sets
-        if not recorded or manifest.id > recorded[-1].id:
-            dropped = set[str]().union(*used_sets) if is_new else names_by_signer[signer]
-            uses = list_key_uses(digests, signer) if manifest.recipients else {}
-            history = history.with_values(dict.fromkeys(dropped, UNSET) | digests | uses)
-        used_sets.add(frozenset(digests))
-        names_by_signer[signer] |= digests.keys()
-    return history
-
-
-def _get_second(snapshot_id: str) -> str:
-    return snapshot_id.partition("-")[0]
-
-
-def _is_in_order(manifest: Manifest) -> bool:
-    """An imported file has the date of its data, and the keys of the day of its import."""
-    return manifest.kind not in IMPORTED_KINDS and not is_future_dated(manifest.started_at, datetime.now(UTC))
-
-
 def read_newest_manifests(cluster: Cluster, store: SnapshotStore) -> list[SignedManifest]:
     """Read a few of the newest manifests, back to one with a history: usually just one. The newest is first.
 
@@ -158,13 +113,13 @@ def read_newest_manifests(cluster: Cluster, store: SnapshotStore) -> list[Signed
     trusted, now, backups = load_trusted_public_keys(cluster), datetime.now(UTC), list[SignedManifest]()
     snapshot_ids = [name for name in list_manifest_ids(store) if not is_future_dated(parse_snapshot_id_time(name), now)]
     for snapshot_id in sorted(snapshot_ids, reverse=True)[:_MAX_MANIFEST_READS]:
-        recorded_seconds = {_get_second(backup.manifest.id) for backup in backups if backup.manifest.setting_history}
-        if recorded_seconds - {_get_second(snapshot_id)}:
+        recorded_seconds = {get_id_second(backup.manifest.id) for backup in backups if backup.manifest.setting_history}
+        if recorded_seconds - {get_id_second(snapshot_id)}:
             break
         with suppress(ManifestError, StoreMissing, StoreCorrupt):
             data = store.get(manifest_key(snapshot_id))
             manifest = parse_manifest(manifest_key(snapshot_id), data, trusted, cluster.name)
-            if _is_in_order(manifest):
+            if is_in_order(manifest):
                 backups.append(SignedManifest(manifest, read_claimed_signer(data) or ""))
     return backups
 
@@ -180,10 +135,10 @@ def read_store_history(cluster: Cluster, store: SnapshotStore, *, only_for_keys:
     """
     backups = read_newest_manifests(cluster, store)
     if backups:
-        newest, settings = backups[0].manifest, _list_encryption_settings(load_recipients(cluster.snapshots))
+        newest, settings = backups[0].manifest, list_encryption_settings(load_recipients(cluster.snapshots))
         if newest.setting_history:
             return extract_history(backups)
-        if only_for_keys and settings.keys() <= _list_encryption_settings(newest.recipients).keys():
+        if only_for_keys and settings.keys() <= list_encryption_settings(newest.recipients).keys():
             return extract_history(backups)
     elif not list_manifest_ids(store):
         return SettingHistory()
@@ -227,7 +182,7 @@ def _advise_on_other_copy(status: FileStatus) -> str:
 def _find_bundle_with_current_file(status: FileStatus, catalogs: Iterable[Catalog]) -> str:
     """The id of the newest backup with a bundle, if its file has the current values of the outdated settings."""
     manifests = [entry.manifest for catalog in catalogs for entry in catalog.entries if entry.bundle]
-    usable = [manifest for manifest in manifests if _is_in_order(manifest) and not manifest.has_outdated_file]
+    usable = [manifest for manifest in manifests if is_in_order(manifest) and not manifest.has_outdated_file]
     if not (newest := max(usable, key=lambda manifest: manifest.id, default=None)):
         return ""
     history = SettingHistory(frozenset(newest.setting_history)) if newest.setting_history else status.history

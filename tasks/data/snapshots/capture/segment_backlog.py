@@ -25,7 +25,6 @@ from tasks.data.snapshots.format.signing import (
     sign_object,
     verify_signed_object,
 )
-from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.segments.files import (
     ChangeSegment,
     SegmentContents,
@@ -159,13 +158,12 @@ class SegmentWriter:
         self.has_backlog = True
 
     @classmethod
-    def for_repository(cls, repository: Repository) -> SegmentWriter:
+    def for_cluster(cls, cluster: Cluster, stores: Mapping[str, SnapshotStore], key: SigningKey) -> SegmentWriter:
         """Use the encryption that the cluster file sets, and this machine's backlog.
 
         Raises:
             UploadWithheld: No store may get segments that are encrypted like that.
         """
-        cluster, stores, key = repository.cluster, repository.stores, repository.signing_key
         encryption_keys = load_encryption_keys(cluster.snapshots)
         withheld = find_withheld_stores(cluster, stores, STORE_PATIENCE_SECONDS)
         if len(withheld) == len(stores):

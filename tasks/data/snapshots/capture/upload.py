@@ -40,8 +40,8 @@ from tasks.data.snapshots.format.signing import (
     load_trusted_public_keys,
     sign_json,
 )
-from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.stores.base import ObjectUpload, SnapshotStore
+from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.data.snapshots.stores.manifests import find_vanished_snapshot, parse_manifest
 from tasks.errors import EtcdFlowsError, ManifestError, SnapshotError, StoreConflict, StoreError
 from tasks.machines.etcd.connect import MemberAddress, ReachableMembers
@@ -154,8 +154,8 @@ def open_upload_target(cluster: Cluster, kubernetes_versions: tuple[str, ...] = 
         kubernetes_versions: The versions of Kubernetes for the snapshot's manifest.
     """
     progress = BackupProgressReporter(cluster.name)
-    with Repository.connect(cluster) as repository:
-        target = UploadTarget.from_cluster(cluster, repository.stores, progress)
+    with open_cluster_stores(cluster) as stores:
+        target = UploadTarget.from_cluster(cluster, stores, progress)
         target.control_plane = ControlPlaneBackup(kubernetes_versions)
         yield target
         progress.done()

@@ -19,9 +19,8 @@ from tasks.data.snapshots.bundle.current_file import (
 )
 from tasks.data.snapshots.catalog import Catalog
 from tasks.data.snapshots.format.age_keys import EncryptionKeys, load_encryption_keys, load_recipients
-from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.stores.base import SnapshotStore
-from tasks.data.snapshots.stores.cluster_stores import run_on_stores
+from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores, run_on_stores
 from tasks.errors import InputError, StoreError, UploadWithheld
 
 #: Seconds to wait for a store that does not respond, if another one has.
@@ -50,8 +49,8 @@ def load_upload_keys(cluster: Cluster) -> EncryptionKeys | None:
     try:
         return load_encryption_keys(cluster.snapshots)
     except InputError as error:
-        with Repository.connect(cluster) as repository:
-            withheld = find_withheld_stores(cluster, repository.stores, _PATIENCE_SECONDS)
+        with open_cluster_stores(cluster) as stores:
+            withheld = find_withheld_stores(cluster, stores, _PATIENCE_SECONDS)
         if not withheld:
             raise
         raise UploadWithheld(

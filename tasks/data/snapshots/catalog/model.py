@@ -30,7 +30,7 @@ from tasks.data.snapshots.segments.listing import IgnoredSegment
 from tasks.data.snapshots.stores.base import ObjectInfo
 from tasks.data.snapshots.stores.cluster_stores import build_store_copy_command
 from tasks.data.snapshots.stores.last_seen import LastSeenSnapshot
-lazy from tasks.data.snapshots.bundle.current_file import extract_history
+lazy from tasks.data.snapshots.format.history import extract_history
 
 CatalogState = Literal["present", "deleted", "missing", "unknown", "empty"]
 

@@ -1,7 +1,7 @@
 """One type for a database file on this machine, whether it is from a store, a member, a data directory or a file."""
 
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
@@ -26,6 +26,7 @@ from tasks.data.snapshots.database.contents import (
     read_database_contents,
 )
 from tasks.data.snapshots.database.excerpt import write_excerpt
+from tasks.data.snapshots.database.rebuilt_state import RebuiltState
 from tasks.data.snapshots.database.unpacking import detect_file_format, not_a_database_error
 from tasks.data.snapshots.replay.log_tail import LogTail
 from tasks.data.snapshots.verify.temporary_member import (
@@ -47,19 +48,6 @@ lazy from tasks.machines.etcd.client import EtcdClient
 #: Why a data directory gave only a part of its writes. ``no-database``: the log is not that of the database.
 DataDirProblem = Literal["damaged", "no-database", "damaged-log", "no-log"]
 _READ_BYTES = 1 << 20
-
-
-@dataclass(frozen=True)
-class RebuiltState:
-    """The state that a database was rebuilt to."""
-
-    revision: int  # the newest in the database
-    time: float = 0.0  # Unix time up to which it has all changes; 0 if unknown
-    is_time_exact: bool = True  # False unless the recorder was up to date then
-    was_recorder_behind: bool = False  # whether that is known to be the reason; segments of 0.2.0 may not show it
-    # Number of keys that the snapshot shows as changed later, by the first two parts of their paths (b"" for keys
-    # without a path)
-    later_changes_by_prefix: Mapping[bytes, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)

@@ -33,7 +33,8 @@ from tasks.data.snapshots.database.contents import (
     SnapshotHasher,
     append_checksum,
 )
-from tasks.data.snapshots.database.file import Database, RebuiltState
+from tasks.data.snapshots.database.file import Database
+from tasks.data.snapshots.database.rebuilt_state import RebuiltState
 from tasks.data.snapshots.format.age_keys import DecryptionKeys, missing_age_key_remedy
 from tasks.data.snapshots.format.codec import decode_snapshot_stream
 from tasks.data.snapshots.format.manifest import Manifest

@@ -7,7 +7,7 @@ they all get the same treatment of damage, in :meth:`Repository.fetch`. If one s
 import uuid
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import wait
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import cached_property, partial
@@ -22,7 +22,7 @@ from tasks.base.local.user import describe_local_user
 from tasks.base.messages import Message, Options
 from tasks.base.output.progress import emit, report_if_slow
 from tasks.base.run import current_run
-from tasks.data.snapshots.bundle.current_file import extract_history, read_newest_manifests
+from tasks.data.snapshots.bundle.current_file import read_newest_manifests
 from tasks.data.snapshots.catalog import (
     Catalog,
     CatalogEntry,
@@ -32,6 +32,7 @@ from tasks.data.snapshots.catalog import (
     read_catalog,
 )
 from tasks.data.snapshots.format.age_keys import DecryptionKeys, find_decryption_keys, load_decryption_keys
+from tasks.data.snapshots.format.history import extract_history
 from tasks.data.snapshots.format.marks import (
     MISSING_KEY_ID,
     Mark,
@@ -54,6 +55,7 @@ from tasks.data.snapshots.stores.backend import LifecycleProblem
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.cluster_stores import check_store_names, open_cluster_stores, run_on_stores
 from tasks.data.snapshots.stores.confirmation import read_confirmed
+from tasks.data.snapshots.stores.kinds import create_store_client
 from tasks.data.snapshots.stores.manifests import list_manifest_ids
 from tasks.errors import (
     DirectoryMissing,
@@ -74,6 +76,7 @@ lazy from tasks.base.local.scratch import local_scratch_directory
 lazy from tasks.data.snapshots.bundle.recovery_bundle import RecoveryBundle, open_intact_bundle, read_intact_bundle
 lazy from tasks.data.snapshots.capture.importing import import_database, open_foreign_file
 lazy from tasks.data.snapshots.capture.segment_backlog import (
+    SegmentWriter,
     list_backlog_segments,
     prepare_segment_backlog_dir,
     upload_permitted_backlog,
@@ -87,7 +90,7 @@ lazy from tasks.data.snapshots.capture.upload import (
 )
 lazy from tasks.data.snapshots.database.file import Database
 lazy from tasks.data.snapshots.download.fetch import download_snapshot, prefetch_segments
-lazy from tasks.data.snapshots.repository.run_signers import trust_signers_for_run
+lazy from tasks.data.snapshots.repository.run_signers import list_keys_for_run, merge_catalogs, name_segment_signers
 lazy from tasks.data.snapshots.stores.phase import StoreResults, apply_store_plan
 lazy from tasks.data.snapshots.stores.probe import StoreProbe, probe_store, write_test_object
 lazy from tasks.machines.etcd.connect import ReachableMembers
@@ -179,7 +182,27 @@ class Repository:
 
     def with_signers(self, signers: Sequence[str]) -> Repository:
         """Return the repository with the data of further signers, for this run only; see :mod:`.run_signers`."""
-        return trust_signers_for_run(self, signers)
+        trusted = list_keys_for_run(self.cluster, self.stores, self.catalogs, signers)
+        repository = self._read_again(trusted) if trusted else self
+        catalogs = (name_segment_signers(catalog, self.stores[catalog.store]) for catalog in repository.catalogs)
+        return replace(repository, catalogs=tuple(catalogs))
+
+    def _read_again(self, trusted: str) -> Repository:
+        catalogs_by_store = {catalog.store: catalog for catalog in self.catalogs}
+        with ExitStack() as stack:
+            # Without a state directory, or later runs would miss the newest snapshot that this one has seen.
+            stores = {
+                settings.name: stack.enter_context(closing(create_store_client(settings, self.cluster.name)))
+                for settings in self.cluster.snapshots.stores
+                if settings.name in catalogs_by_store
+            }
+            extended = Repository(self.cluster, stores).read(trusted)
+        catalogs = tuple(merge_catalogs(catalogs_by_store[catalog.store], catalog) for catalog in extended.catalogs)
+        return replace(self, catalogs=catalogs, failed={**self.failed, **extended.failed})
+
+    def create_segment_writer(self) -> SegmentWriter:
+        """Return what stores recorded changes; see :meth:`SegmentWriter.for_cluster`."""
+        return SegmentWriter.for_cluster(self.cluster, self.stores, self.signing_key)
 
     def find(self, selector: str) -> CatalogEntry:
         """Find a snapshot by its id, or a state by its time; see :func:`find_named_snapshot`. A store has to work."""

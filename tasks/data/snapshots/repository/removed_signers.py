@@ -6,8 +6,8 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.config.setting_history import UNSET, SettingHistory
 from tasks.base.config.shared_settings import name_item
 from tasks.base.run import warn_once
-from tasks.data.snapshots.bundle.current_file import extract_history
 from tasks.data.snapshots.catalog import Catalog
+from tasks.data.snapshots.format.history import extract_history
 from tasks.data.snapshots.format.signing import format_public_key, format_signer_fingerprint, load_signing_key
 
 

@@ -5,10 +5,11 @@ with the keys of the cluster file. What that signer wrote has no recovery bundle
 file, a CA or the keys of Kubernetes; and its marks don't count for the snapshots of trusted machines.
 """
 
-from collections.abc import Iterable, Sequence
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 
+from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Command, Message, Options
 from tasks.base.run import warn_once
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry
@@ -20,12 +21,10 @@ from tasks.data.snapshots.format.signing import (
     parse_signer_fingerprint,
     read_claimed_signer,
 )
-from tasks.data.snapshots.repository import Repository
 from tasks.data.snapshots.repository.removed_signers import omit_removed_signers
 from tasks.data.snapshots.segments.files import MAX_SEGMENT_BYTES
 from tasks.data.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES, PARALLEL_STORE_READS, SnapshotStore
 from tasks.data.snapshots.stores.confirmation import read_confirmed
-from tasks.data.snapshots.stores.kinds import create_store_client
 from tasks.errors import InputError, StoreError
 from tasks.machines.parallel import ContextThreadPool
 
@@ -33,40 +32,43 @@ from tasks.machines.parallel import ContextThreadPool
 _MAX_SEGMENT_SIGNERS = 8
 
 
-def trust_signers_for_run(repository: Repository, signers: Sequence[str]) -> Repository:
-    """Return the repository with the snapshots and changes of further signers.
+def list_keys_for_run(
+    cluster: Cluster, stores: Mapping[str, SnapshotStore], catalogs: Sequence[Catalog], signers: Sequence[str]
+) -> str:
+    """Return the public keys to trust, separated by spaces; empty if the signers add none.
 
     Args:
+        stores: Also those that have failed, and so have no catalog.
         signers: Their fingerprints, or their whole public keys; may be empty.
 
     Raises:
         InputError: One is no fingerprint, or has signed nothing in these stores.
     """
-    cluster, fingerprints = repository.cluster, {parse_signer_fingerprint(signer) for signer in signers}
-    trusted_keys = (omit_removed_signers(cluster, repository.catalogs, load_trusted_public_keys(cluster)) or "").split()
+    fingerprints = {parse_signer_fingerprint(signer) for signer in signers}
+    trusted_keys = (omit_removed_signers(cluster, catalogs, load_trusted_public_keys(cluster)) or "").split()
     fingerprints -= set(map(format_signer_fingerprint, trusted_keys))
-    if fingerprints and (keys := _find_public_keys(repository, fingerprints)):
-        for key in keys:
-            warn_once(
-                f"the signer {format_signer_fingerprint(key)} is trusted for the data of this run only, not for a "
-                "cluster file or a CA in its backups. To trust it permanently, and for those too, make sure that the "
-                f"key was yours, then {format_line_to_add(cluster, key)}"
-            )
-        repository = _read_again(repository, " ".join((*trusted_keys, *keys)))
-    catalogs = (_name_segment_signers(catalog, repository.stores[catalog.store]) for catalog in repository.catalogs)
-    return replace(repository, catalogs=tuple(catalogs))
+    keys = _find_public_keys(stores, catalogs, fingerprints) if fingerprints else []
+    for key in keys:
+        warn_once(
+            f"the signer {format_signer_fingerprint(key)} is trusted for the data of this run only, not for a "
+            "cluster file or a CA in its backups. To trust it permanently, and for those too, make sure that the "
+            f"key was yours, then {format_line_to_add(cluster, key)}"
+        )
+    return " ".join((*trusted_keys, *keys)) if keys else ""
 
 
-def _find_public_keys(repository: Repository, fingerprints: set[str]) -> list[str]:
+def _find_public_keys(
+    stores: Mapping[str, SnapshotStore], catalogs: Sequence[Catalog], fingerprints: set[str]
+) -> list[str]:
     """The keys with these fingerprints, as ignored objects name them."""
     claimed_keys = set[str]()
-    for catalog in repository.catalogs:
-        store = repository.stores[catalog.store]
+    for catalog in catalogs:
+        store = stores[catalog.store]
         manifest_keys = [ignored.key for ignored in catalog.ignored if ignored.bytes <= MAX_SMALL_OBJECT_BYTES]
         claimed_keys.update(_read_signers(store, [*manifest_keys, *_select_segment_of_each_signer(catalog).values()]))
     keys = sorted(key for key in claimed_keys if format_signer_fingerprint(key) in fingerprints)
     unknown = fingerprints - set(map(format_signer_fingerprint, keys))
-    if unknown and not repository.failed:
+    if unknown and len(catalogs) == len(stores):
         raise InputError(
             Message(Options("--trust-signer", min(unknown)), ": that signer has signed no backup in these stores"),
             remedy=Message(Command("snapshots list").in_backticks, " shows who signed the ignored backups"),
@@ -93,7 +95,7 @@ def _select_segment_of_each_signer(catalog: Catalog) -> dict[str, str]:
     return dict(list({segment.signer: segment.key for segment in newest_first}.items())[:_MAX_SEGMENT_SIGNERS])
 
 
-def _name_segment_signers(catalog: Catalog, store: SnapshotStore) -> Catalog:
+def name_segment_signers(catalog: Catalog, store: SnapshotStore) -> Catalog:
     """Say who has signed ignored changes: a machine that only recorded has left no manifest which shows that."""
     segment_keys = _select_segment_of_each_signer(catalog)
     public_keys = zip(segment_keys, _read_signers(store, segment_keys.values()), strict=True)
@@ -107,21 +109,7 @@ def _name_segment_signers(catalog: Catalog, store: SnapshotStore) -> Catalog:
     return replace(catalog, ignored_segments=ignored_segments)
 
 
-def _read_again(repository: Repository, trusted: str) -> Repository:
-    cluster, catalogs_by_store = repository.cluster, {catalog.store: catalog for catalog in repository.catalogs}
-    with ExitStack() as stack:
-        # Without a state directory, or later runs would miss the newest snapshot that this one has seen.
-        stores = {
-            settings.name: stack.enter_context(closing(create_store_client(settings, cluster.name)))
-            for settings in cluster.snapshots.stores
-            if settings.name in catalogs_by_store
-        }
-        extended = Repository(cluster, stores).read(trusted)
-    catalogs = tuple(_merge_catalogs(catalogs_by_store[catalog.store], catalog) for catalog in extended.catalogs)
-    return replace(repository, catalogs=catalogs, failed={**repository.failed, **extended.failed})
-
-
-def _merge_catalogs(trusted: Catalog, extended: Catalog) -> Catalog:
+def merge_catalogs(trusted: Catalog, extended: Catalog) -> Catalog:
     """The extended catalog, in which snapshots of the further signers are only data."""
     trusted_entries = {entry.id: entry for entry in trusted.entries}
     entries = tuple(trusted_entries.get(entry.id) or _remove_bundle(entry) for entry in extended.entries)

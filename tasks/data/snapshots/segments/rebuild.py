@@ -20,8 +20,8 @@ from tasks.data.snapshots.database.contents import (
     iter_mvcc_records,
     read_compacted_revision,
 )
-from tasks.data.snapshots.database.file import RebuiltState
 from tasks.data.snapshots.database.messages import KeyValue, Lease
+from tasks.data.snapshots.database.rebuilt_state import RebuiltState
 from tasks.data.snapshots.segments.files import SegmentContents, parse_record_revision
 from tasks.errors import Refused
 
