@@ -35,7 +35,8 @@ from tasks.machines.hosts.static_pods import StaticPod, parse_static_pod
 from tasks.machines.ssh.scripts import load_script
 from tasks.machines.ssh.shell import Shell
 
-_FUNCTIONS = SOURCE_FUNCTIONS + load_script(__file__, "observe.sh")
+_OBSERVE_FUNCTIONS = load_script(__file__, "observe.sh")
+_FUNCTIONS = SOURCE_FUNCTIONS + _OBSERVE_FUNCTIONS
 _MAX_MANIFESTS, _MAX_MANIFEST_BYTES = 64, 65536  # kubeadm writes four, of up to 4 KB
 
 
