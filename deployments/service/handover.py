@@ -181,7 +181,7 @@ def propose_overwriting(handover: Handover) -> None:
     if present == handover.service_text:
         return
     if handover.origin.classify(handover.content) == "earlier":
-        handover.proposal.add(f"{handover.file} is an earlier version than the one that the service has got last.")
+        handover.proposal.add(f"{handover.file} is an earlier version than the one that was last handed over.")
     elif handover.origin.has_own_changes(present):
         handover.proposal.add(f"{target} has changes that were not made in a file like {handover.file}.")
     else:

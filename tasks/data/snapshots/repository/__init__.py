@@ -338,7 +338,7 @@ class Repository:
         return list_backlog_segments(backlog_dir, self.stores, load_trusted_public_keys(self.cluster))
 
     def upload_backlog(self, seconds: float | None = None, patience: float | None = None) -> dict[str, StoreError]:
-        """Upload those changes, for so many seconds in each store; return the errors by store.
+        """Upload those changes, waiting this long for each store; return the errors by store.
 
         Raises:
             InputError, PkiError: Plain ones could not be encrypted.
