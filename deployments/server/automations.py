@@ -8,6 +8,7 @@ They are for faults during which no code of ours runs: a crash, a work pool with
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import timedelta
+from typing import Any
 
 from prefect.client.schemas.objects import StateType
 from prefect.events.actions import ChangeFlowRunState, RunDeployment
@@ -15,10 +16,17 @@ from prefect.events.schemas.automations import EventTrigger, Posture
 from prefect.events.schemas.events import ResourceSpecification
 
 from flows.declarations import FLOWS
-from flows.declarations.backups import ContinuousBackup
+from flows.declarations.backups import ContinuousBackup, RestoreDrill, SnapshotBackup, VerifySnapshots
+from flows.declarations.clusters import CheckCluster
 from flows.declarations.options import DEPLOYMENT_TAG
 from flows.runtime.prefect.audiences import AUTOMATION_PREFIX
-from flows.runtime.prefect.crashes import CRASH_KIND, FREQUENT_FLOWS, LOST_WORKER_MESSAGE, REPEATED_CRASH_AUTOMATION
+from flows.runtime.prefect.crashes import (
+    CRASH_KIND,
+    FREQUENT_FLOWS,
+    LOST_WORKER_MESSAGE,
+    REPEATED_CRASH_AUTOMATION,
+    STOPPED_MESSAGE_PATTERN,
+)
 from flows.runtime.prefect.recorders import FIRST_RECORDER_TAG, RECORDER_SILENCE, SUPERSEDED_STATE
 from flows.runtime.prefect.schedules import SKIPPED_STATE
 from flows.runtime.prefect.suspend import NOT_APPROVED_PREFIX, REJECTED_STATE
@@ -36,6 +44,10 @@ _UNAPPROVED_RUNS: ResourceLabels = {**_RUNS, "prefect.resource.name": f"{NOT_APP
 def select_tags(*tags: str) -> ResourceLabels:
     """Return the labels of a related resource of the runs that have one of these tags."""
     return {"prefect.resource.role": "tag", "prefect.resource.id": [f"prefect.tag.{tag}" for tag in tags]}
+
+
+def _select_flows(names: list[str]) -> ResourceLabels:
+    return {"prefect.resource.role": "flow", "prefect.resource.name": names}
 
 
 #: Selects every run of ours.
@@ -119,6 +131,18 @@ def _build_trigger(
 
 def _build_state_change(state: StateType, name: str, message: str, *, force: bool = False) -> ChangeFlowRunState:
     return ChangeFlowRunState(type="change-flow-run-state", state=state, name=name, message=message, force=force)
+
+
+def _build_start(parameters: dict[str, Any], delay: timedelta = timedelta(0)) -> RunDeployment:
+    """Starts another run of the deployment that an event is about."""
+    return RunDeployment(
+        type="run-deployment",
+        source="inferred",
+        deployment_id=None,
+        parameters=parameters,
+        job_variables=None,
+        schedule_after=delay,
+    )
 
 
 _RUN_CLUSTER = "{{ flow_run.parameters['cluster'] }}"
@@ -270,24 +294,44 @@ _INVALID_PARAMETERS_AUTOMATION = AutomationSpec(
 )
 
 
-def crash_automations(silent: timedelta = HEARTBEAT_TIMEOUT) -> tuple[AutomationSpec, ...]:
-    """Automations for runs that crash; the first two end those of a lost worker, as Prefect's documentation suggests.
+#: The flows that change no cluster and have a schedule. If a stop interrupts a run, it calls nobody, and is repeated.
+_REPEATED_FLOWS = [options.flow.name for options in (CheckCluster, SnapshotBackup, VerifySnapshots, RestoreDrill)]
+#: A worker that is being stopped must not take the repeat.
+_REPEAT_DELAY = timedelta(minutes=1)
+_STOPPED_RUN_AUTOMATION = AutomationSpec(
+    f"{AUTOMATION_PREFIX}scheduled run stopped: repeat it",
+    _build_trigger(
+        {"prefect.flow-run.Crashed"},
+        {**_RUNS, "prefect.state-message": STOPPED_MESSAGE_PATTERN},
+        [_select_flows(_REPEATED_FLOWS), _DEPLOYMENT_TAG_LABELS, select_tags("auto-scheduled")],
+    ),
+    (
+        _build_start(
+            {
+                "__prefect_kind": "json",
+                "value": {"__prefect_kind": "jinja", "template": "{{ flow_run.parameters | tojson }}"},
+            },
+            _REPEAT_DELAY,
+        ),
+    ),
+)
 
-    Prefect's server ignores both for a run that has ended: an event of that may be lost. A run that is still running
+
+def crash_automations(silent: timedelta = HEARTBEAT_TIMEOUT) -> tuple[AutomationSpec, ...]:
+    """Automations for runs that crash; the first three end those of a lost worker, as Prefect's documentation suggests.
+
+    Prefect's server ignores these for a run that has ended: an event of that may be lost. A run that is still running
     after all is not affected, and sets its own state at its end.
     """
     lost = f"{LOST_WORKER_MESSAGE} {format_duration(silent.total_seconds())}: its worker was probably lost"
-    next_step = "check-cluster shows the state of the cluster and what to do next"
+    lost += "; check-cluster shows the state of the cluster and what to do next"
 
-    def silence(name: str, state: StateType, *after: str) -> AutomationSpec:
+    def silence(name: str, flows: list[str], state: StateType, state_name: str, *after: str) -> AutomationSpec:
         # Any event of the run counts as a heartbeat, also that it waits for approval.
-        events = frozenset(f"prefect.flow-run.{state_name}" for state_name in after)
-        trigger = _build_trigger({"prefect.flow-run.*"}, _RUNS, [_DEPLOYMENT_TAG_LABELS], missing=silent, after=events)
-        return AutomationSpec(
-            f"{AUTOMATION_PREFIX}{name}",
-            trigger,
-            (_build_state_change(state, state.value.title(), f"{lost}; {next_step}"),),
-        )
+        events = frozenset(f"prefect.flow-run.{event}" for event in after)
+        related = [_select_flows(flows), _DEPLOYMENT_TAG_LABELS]
+        trigger = _build_trigger({"prefect.flow-run.*"}, _RUNS, related, missing=silent, after=events)
+        return AutomationSpec(f"{AUTOMATION_PREFIX}{name}", trigger, (_build_state_change(state, state_name, lost),))
 
     def notify(name: str, trigger: EventTrigger, *, is_critical: bool = False) -> AutomationSpec:
         about = f"{_RUN_CLUSTER}, {{{{ flow.name }}}}"
@@ -295,28 +339,33 @@ def crash_automations(silent: timedelta = HEARTBEAT_TIMEOUT) -> tuple[Automation
             name, trigger, (), CRASH_KIND.title, _CRASH_BODY, about, is_critical=is_critical, about_cluster=_RUN_CLUSTER
         )
 
-    other_flows = [options.flow.name for options in FLOWS if options.flow.name not in FREQUENT_FLOWS]
-    crashed = {"prefect.flow-run.Crashed"}
-    each_crash = _build_trigger(crashed, _RUNS, [_select_flows(other_flows), _DEPLOYMENT_TAG_LABELS])
-    # A recorder gets its name when it starts, and from then on a successor if it crashes. When a run is found to have
-    # lost its worker, another worker has long taken over, or `no worker` has been reported.
-    unhealed_runs: ResourceLabels = {
-        **_RUNS,
-        "prefect.resource.name": f"!{ContinuousBackup.flow.run_name.format(cluster='*')}",
-        "prefect.state-message": f"!{LOST_WORKER_MESSAGE}*",
-    }
+    def notify_each(name: str, runs: ResourceLabels, flows: list[str]) -> AutomationSpec:
+        trigger = _build_trigger(crashed, runs, [_select_flows(flows), _DEPLOYMENT_TAG_LABELS])
+        return notify(f"{AUTOMATION_PREFIX}{name}", trigger, is_critical=True)
+
+    all_flows = [options.flow.name for options in FLOWS]
+    other_flows = [name for name in all_flows if name not in FREQUENT_FLOWS]
+    crashed, active = {"prefect.flow-run.Crashed"}, ("heartbeat", "Running", *_STARTING_STATES)
+    unstopped_runs: ResourceLabels = {**_RUNS, "prefect.state-message": f"!{STOPPED_MESSAGE_PATTERN}"}
     first_crash = _build_trigger(
         crashed,
-        unhealed_runs,
+        # A recorder gets its name when it starts, and from then on a successor if it crashes.
+        {**unstopped_runs, "prefect.resource.name": f"!{ContinuousBackup.flow.run_name.format(cluster='*')}"},
         [_select_flows(FREQUENT_FLOWS), _DEPLOYMENT_TAG_LABELS],
         quiet=REMINDER_INTERVAL,
         for_each=["related:deployment:prefect.resource.id"],
     )
     return (
-        silence("no heartbeat", StateType.CRASHED, "heartbeat", "Running", *_STARTING_STATES),
-        silence("no heartbeat while being cancelled", StateType.CANCELLED, "Cancelling"),
-        notify(f"{AUTOMATION_PREFIX}run crashed", each_crash, is_critical=True),
+        silence("no heartbeat", other_flows, StateType.CRASHED, "Crashed", *active),
+        # This name causes no message: another worker has long taken over, or `no worker` has been reported.
+        silence("no heartbeat of a check or backup", FREQUENT_FLOWS, StateType.CRASHED, "Lost", *active),
+        silence("no heartbeat while being cancelled", all_flows, StateType.CANCELLED, "Cancelled", "Cancelling"),
+        notify_each("run crashed", _RUNS, [name for name in other_flows if name not in _REPEATED_FLOWS]),
+        notify_each(
+            "drill or verification crashed", unstopped_runs, [name for name in other_flows if name in _REPEATED_FLOWS]
+        ),
         notify(REPEATED_CRASH_AUTOMATION, first_crash),
+        _STOPPED_RUN_AUTOMATION,
         _INVALID_PARAMETERS_AUTOMATION,
     )
 
@@ -334,14 +383,7 @@ def recorder_automations(silent: timedelta = RECORDER_SILENCE) -> tuple[Automati
         *recorders,
         {"prefect.resource.id": ["prefect.automation.*", f"prefect.tag.{FIRST_RECORDER_TAG}"]},
     ]
-    start = RunDeployment(
-        type="run-deployment",
-        source="inferred",
-        deployment_id=None,
-        parameters={"cluster": "{{ flow_run.parameters.cluster }}", **ContinuousBackup.flow.scheduled_parameters},
-        job_variables=None,
-        schedule_after=timedelta(0),
-    )
+    start = _build_start({"cluster": "{{ flow_run.parameters.cluster }}", **ContinuousBackup.flow.scheduled_parameters})
     stopped = _build_trigger({*signs_of_life, *endings}, _RUNS, recorders, missing=silent, after=signs_of_life)
     taken_by_worker = frozenset({"prefect.flow-run.Pending"})
     not_started = _build_trigger(
@@ -351,7 +393,3 @@ def recorder_automations(silent: timedelta = RECORDER_SILENCE) -> tuple[Automati
         AutomationSpec(f"{AUTOMATION_PREFIX}continuous backup stopped: start it again", stopped, (start,)),
         AutomationSpec(f"{AUTOMATION_PREFIX}continuous backup did not start: try again", not_started, (start,)),
     )
-
-
-def _select_flows(names: list[str]) -> ResourceLabels:
-    return {"prefect.resource.role": "flow", "prefect.resource.name": names}

@@ -16,7 +16,6 @@ from prefect.events import Event
 
 from flows.declarations.backups import ContinuousBackup
 from flows.declarations.options import DEPLOYMENT_TAG
-from flows.runtime.prefect.crashes import LOST_WORKER_MESSAGE
 from flows.runtime.prefect.suspend import AWAITING_APPROVAL_STATE, NOT_APPROVED_PREFIX
 from tasks.base.output.events import INCIDENT_KINDS
 from tests.lab.system import wait_until
@@ -217,10 +216,12 @@ def test_a_crash_that_heals_is_not_told(on_call: OnCall) -> None:
     name = ContinuousBackup.flow.run_name.format(cluster="iota")
     run = on_call.post(f"/deployments/{deployment_id}/create_flow_run", name=name)
     on_call.post(f"/flow_runs/{run['id']}/set_state", state={"type": "CRASHED"}, force=True)
-    on_call.start_run(deployment_id, {"type": "CRASHED", "message": f"{LOST_WORKER_MESSAGE} 15 min"})
+    lost_id = on_call.start_run(deployment_id, {"type": "PENDING"})
+    wait_until("it is lost", lambda: on_call.list_runs(deployment_id)[-1]["state_name"] == "Lost", 120)
     on_call.start_run(deployment_id, {"type": "CRASHED", "message": "it can't start"})
     on_call.wait_for("iota: continuous-backup has crashed", 1)
     assert on_call.list_messages("it can't start")
+    assert not on_call.list_messages(lost_id)
 
 
 def test_a_work_pool_without_a_worker_is_told_unless_one_is_back_soon(on_call: OnCall) -> None:

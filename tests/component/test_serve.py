@@ -13,6 +13,7 @@ import time
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -22,6 +23,7 @@ import yaml
 
 from deployments.cli.commands import demo
 from deployments.cli.commands.serve import SERVE_READY_MESSAGE
+from flows.runtime.prefect.crashes import CRASH_KIND
 from flows.runtime.prefect.snapshot_list import get_form_snapshot_choices
 from tasks.base.output.events import INCIDENT_KINDS
 from tasks.machines.pki.certificates import private_key_to_pem
@@ -427,7 +429,99 @@ def test_a_restore_is_approved_by_plain_http(site: ServeSite) -> None:
     assert not (site.directory / "state/etcd-flows.server/url").exists(), "`doctor` would report it as failed"
 
 
-@pytest.mark.extended  # the previous test covers the most important parts
+@pytest.mark.extended
+def test_the_manuals_script_waits_for_an_approval_and_the_result_is_announced(site: ServeSite) -> None:
+    webhook, file = Webhook(), site.directory / "clusters/alpha.yaml"
+    file.write_text(f"{file.read_text()}receivers: [{{name: oncall, webhook: {{url: '{webhook.url}'}}}}]\n")
+    site.start()
+    site.python(SAVE_SECRET, stdin=site.secrets.block)
+    site.wait_for_first_checks(1)
+    for words in (["bootstrap-cluster"], ["snapshot-backup"]):
+        assert (result := site.run(*words, "alpha")).returncode == 0, result
+    assert site.run("etcdctl", "alpha", "--", "put", "key", "bad").returncode == 0
+    blocks = re.findall(r"```bash\n(.*?)```", (ROOT / "docs/automation.md").read_text(), re.DOTALL)
+    script = next(block for block in blocks if "ASKED" in block).replace('"confirm": "prod-a", ', "")
+    script = script.replace("prod-a", "alpha").replace(":4200", f":{site.port}").replace("~/.local/", "~/")
+    with subprocess.Popen(
+        ["bash", "-c", script], env=site.environ, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+    ) as runbook:
+        try:
+            assert runbook.stdout
+            notice, _, command = runbook.stdout.readline().strip().partition(": etcd-flows ")
+            assert notice == "waiting for approval"
+            wait_until(
+                "the receiver has the command", lambda: any(command in body["body"] for body in webhook.bodies), 60
+            )
+            assert (approval := f"{command} --confirm alpha") in site.run(*command.split()).stdout
+            assert site.run(*approval.split()).returncode == 0
+            output, _ = runbook.communicate(timeout=180)
+        finally:
+            runbook.kill()
+    assert (runbook.returncode, "restored" in output) == (0, True), output
+    result_text = webhook.wait_for({subject := "A restore of an etcd cluster is complete (alpha, disaster-restore)"})
+    print(*(f"{body['subject']}\n{body['body']}" for body in webhook.bodies), sep="\n\n")
+    assert re.search(
+        r"(lost|undone).*Requested by on call: disks lost\nApproved by \w", result_text[subject], re.DOTALL
+    )
+    webhook.server.shutdown()
+
+
+def freeze_scheduled_run(site: ServeSite, flow_name: str, state_type: str, **parameters: Any) -> int:
+    """Start a run as a schedule does, suspend its process in this state, and return the id of that."""
+    deployment_id = site.request("POST", "/deployments/filter", {"flows": {"name": {"any_": [flow_name]}}})[0]["id"]
+    body = {"tags": ["auto-scheduled"], "parameters": {"cluster": "alpha", **parameters}}
+    run = site.request("POST", f"/deployments/{deployment_id}/create_flow_run", body)
+    while not (run["infrastructure_pid"] and run["state_type"] == state_type):
+        assert run["state_type"] in ("SCHEDULED", "PENDING", state_type), run
+        time.sleep(0.05)
+        run = site.request("GET", f"/flow_runs/{run['id']}")
+    os.kill(pid := int(run["infrastructure_pid"].rpartition(":")[2]), signal.SIGSTOP)
+    return pid
+
+
+@pytest.mark.extended
+def test_a_restart_repeats_the_runs_that_change_nothing_and_calls_nobody_for_them(site: ServeSite) -> None:
+    def list_crashed_flows() -> list[str]:
+        return sorted(body["body"].split()[1] for body in webhook.bodies if body["id"].startswith(CRASH_KIND.title))
+
+    def list_repeats() -> list[dict[str, Any]]:
+        runs = site.request("POST", "/flow_runs/filter", {})
+        return [run for run in runs if (run["created_by"] or {}).get("type") == "AUTOMATION"]
+
+    webhook, file = Webhook(), site.directory / "clusters/alpha.yaml"
+    file.write_text(f"{file.read_text()}receivers: [{{name: oncall, webhook: {{url: '{webhook.url}'}}}}]\n")
+    site.start("--limit", "5")
+    site.wait_for_first_checks(1)
+    pids = [
+        freeze_scheduled_run(site, "check-cluster", "RUNNING"),
+        freeze_scheduled_run(site, "snapshot-backup", "PENDING", kind="scheduled"),
+        freeze_scheduled_run(site, "restore-drill", "PENDING", snapshot="random"),
+        freeze_scheduled_run(site, "maintain-cluster", "PENDING"),
+    ]
+    assert site.process
+    site.process.terminate()
+    wait_until("it stops its runs", lambda: "stopping" in site.output, 30)
+    time.sleep(1)
+    for pid in pids:
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGCONT)
+    assert site.process.wait(120) == 0, site.output
+
+    site.start("--limit", "5")
+    wait_until("the repeats have started", lambda: sum(run["run_count"] for run in list_repeats()) == 3, 180)
+    choices = {(run["parameters"].get("kind"), run["parameters"].get("snapshot")) for run in list_repeats()}
+    assert choices == {(None, None), ("scheduled", None), (None, "random")}
+    for run in list_repeats():
+        site.wait_until_ended(run["id"])
+    wait_until("the maintenance is told", lambda: "maintain-cluster" in list_crashed_flows(), 120)
+    assert {*list_crashed_flows()} == {"maintain-cluster"}, webhook.bodies
+    for flow_name in ("check-cluster", "restore-drill"):
+        os.kill(freeze_scheduled_run(site, flow_name, "PENDING"), signal.SIGKILL)
+    wait_until("the killed runs are told", lambda: len({*list_crashed_flows()}) == 3, 120)
+    webhook.server.shutdown()
+
+
+@pytest.mark.extended  # test_a_restore_is_approved_by_plain_http covers the most important parts
 def test_serve_schedules_notifies_and_restarts_without_leaking_a_secret(
     site: ServeSite, etcd_release_dir: Path
 ) -> None:

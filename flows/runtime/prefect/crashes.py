@@ -1,6 +1,7 @@
 """The end of a series of crashes. Prefect's server reports the first crash, since no code of ours runs then."""
 
 from datetime import UTC, datetime
+from fnmatch import fnmatchcase
 from typing import Any
 
 from prefect.client.orchestration import SyncPrefectClient
@@ -21,6 +22,10 @@ from tasks.base.run import current_run
 CRASH_KIND = IncidentKind("A run of etcd-flows crashed", "A run of etcd-flows works again")
 #: Start of the message of a run whose worker was lost.
 LOST_WORKER_MESSAGE = "no heartbeat for"
+#: Matches the message of a run that got SIGTERM, as when its worker is stopped: "... a termination signal." from
+#: Prefect's engine, or "... a SIGTERM signal. ..." from the worker, during its start. A trigger can negate only
+#: one pattern.
+STOPPED_MESSAGE_PATTERN = "*[tT][eE][rR][mM]* signal.*"
 #: The automation that reports only the first of a series of crashes, and the flows that it is for.
 REPEATED_CRASH_AUTOMATION = "etcd-flows: check or backup crashed"
 FREQUENT_FLOWS = [options.flow.name for options in (CheckCluster, SnapshotBackup, ContinuousBackup)]
@@ -45,7 +50,7 @@ def publish_end_of_crashes(client: SyncPrefectClient, run: FlowRun, flow_name: s
 
 
 def _was_crash_reported(client: SyncPrefectClient, run: FlowRun, flow_name: str) -> bool:
-    """Whether the run that has ended last has crashed; not counting those that were skipped, or lost with a worker."""
+    """Whether the run that has ended last has crashed; not counting those that were skipped, stopped or lost."""
     conditions: dict[str, Any] = {
         "deployment_id": {"any_": [run.deployment_id]},
         "expected_start_time": {"after_": datetime.now(UTC) - 2 * REMINDER_INTERVAL},
@@ -55,8 +60,9 @@ def _was_crash_reported(client: SyncPrefectClient, run: FlowRun, flow_name: str)
         flow_run_filter=FlowRunFilter.model_validate(conditions), sort=FlowRunSort.EXPECTED_START_TIME_DESC
     )
     for other in runs:
-        is_own_cluster = other.parameters["cluster"] == run.parameters["cluster"]
-        if is_own_cluster and other.state and not (other.state.message or "").startswith(LOST_WORKER_MESSAGE):
+        message = (other.state and other.state.message) or ""
+        is_untold = message.startswith(LOST_WORKER_MESSAGE) or fnmatchcase(message, STOPPED_MESSAGE_PATTERN)
+        if other.parameters["cluster"] == run.parameters["cluster"] and other.state and not is_untold:
             # Not by its start time: a run that crashes before it starts gets one, too.
             is_replaced = flow_name == ContinuousBackup.flow.name and other.run_count > 0
             return other.state.is_crashed() and not is_replaced

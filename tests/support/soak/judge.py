@@ -13,7 +13,6 @@ from datetime import UTC, datetime, timedelta
 from itertools import groupby, pairwise
 from pathlib import Path
 
-from flows.runtime.prefect.crashes import LOST_WORKER_MESSAGE
 from tasks.base.output.events import INCIDENT_KINDS
 from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION
 from tests.support.cli.fork_server import FORK_SERVER
@@ -178,8 +177,7 @@ def _list_open_keys(site: SoakSite, since: float) -> list[str]:
 def judge_failed_runs(site: SoakSite) -> Iterator[str]:
     """Each scheduled backup or check that has failed did so during an incident, unless it was no fault of its own."""
     for run in (*site.prefect.runs("snapshot-backup"), *site.prefect.runs("check-cluster")):
-        has_lost_worker = (run["state"]["message"] or "").startswith(LOST_WORKER_MESSAGE)
-        if run["state_name"] not in ("Failed", "BadInput", "Crashed") or not run["auto_scheduled"] or has_lost_worker:
+        if run["state_name"] not in ("Failed", "BadInput", "Crashed") or not run["auto_scheduled"]:
             continue
         ended = _parse_time(run["state"]["timestamp"])
         was_told = any(
