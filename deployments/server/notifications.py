@@ -21,7 +21,7 @@ from prefect.events.schemas.automations import AutomationCore, EventTrigger
 from prefect.events.schemas.events import ResourceSpecification
 from prefect.exceptions import ObjectNotFound
 
-from deployments.server.automations import AutomationSpec, select_tags
+from deployments.server.automations import AutomationSpec, missing_worker_automations, select_tags
 from deployments.server.receivers import build_receiver_blocks
 from deployments.server.register import run_requests_in_parallel
 from deployments.server.specs import RegistrationChange, diff_registrations
@@ -59,7 +59,7 @@ _NEW_BLOCK = UUID(int=0)
 
 def register_automations(
     client: SyncPrefectClient,
-    specs: Sequence[AutomationSpec],
+    automations: Sequence[AutomationSpec],
     notify: str,
     *,
     clusters: Mapping[str, Cluster] | None = None,
@@ -84,8 +84,8 @@ def register_automations(
     previous = [audience for audience in list_audiences(registered.values()) if audience.receiver != NOTIFY_RECEIVER]
     audiences = _update_audiences(client, previous, clusters, remove, pool, plan_only)
     link = format_overview_url(find_overview_page(client) or (None if plan_only else update_overview_page(client)))
-    automations = build_automations(specs, block, audiences, link, is_block_a_pager=_is_pager(client, block))
-    desired = {automation.name: automation for automation in automations}
+    built = build_automations(automations, block, audiences, link, is_block_a_pager=_is_pager(client, block))
+    desired = {automation.name: automation for automation in built}
     own_files = {*clusters, *remove}
 
     def is_foreign(name: str) -> bool:
@@ -122,7 +122,7 @@ def register_automations(
 
 
 def build_automations(
-    specs: Iterable[AutomationSpec],
+    automations: Iterable[AutomationSpec],
     block: UUID | None,
     audiences: Sequence[Audience] = (),
     link: str = "",
@@ -141,27 +141,35 @@ def build_automations(
     notified = None
     if block:
         notified = Audience(name="notify", receiver=NOTIFY_RECEIVER, style=style, blocks=[block], footer=footer)
-    for spec in specs:
-        message, actions = spec.to_notification(), list[Any](spec.actions)
-        is_sent = bool(spec.subject) and not spec.ends
+    for automation in automations:
+        message = automation.to_notification().model_copy(update={"body": automation.body + footer})
+        actions = list[Any](automation.actions)
+        is_sent = bool(automation.subject) and not automation.ends
         if block and is_sent:
-            actions.append(_build_action(block, spec.subject, spec.body + footer))
+            actions.append(_build_action(block, automation.subject, message.body))
         for audience in audiences if is_sent else ():
-            is_concerned = spec.cluster in ("", *audience.clusters) and spec.pool in ("", audience.pool)
+            is_concerned = automation.cluster in ("", *audience.clusters) and automation.pool in ("", audience.pool)
             if is_concerned and audience.wants(message):
-                action = _build_receiver_action(audience, message.model_copy(update={"body": spec.body + footer}))
-                if spec.cluster or spec.pool:
+                action = _build_receiver_action(audience, message, is_about_pool=bool(automation.pool))
+                if automation.cluster or automation.pool:
                     actions.append(action)
                 else:
-                    name = f"{spec.name}{_COPY_MARK}{audience.name.removeprefix('etcd-flows-')}"
-                    yield _build_automation(name, _limit_trigger(spec, audience), [action], _note(spec, audience))
-        report = ServerMessage(notification=message, title=spec.subject, file=spec.cluster, pool=spec.pool)
-        note = _note(spec, notified) + (f"\n{report.model_dump_json()}" if spec.subject else "")
-        yield _build_automation(spec.name, spec.trigger, actions, note)
+                    name = f"{automation.name}{_COPY_MARK}{audience.name.removeprefix('etcd-flows-')}"
+                    yield _build_automation(
+                        name, _limit_trigger(automation, audience), [action], _note(automation, audience)
+                    )
+        report = ServerMessage(
+            notification=automation.to_notification(),
+            title=automation.subject,
+            file=automation.cluster,
+            pool=automation.pool,
+        )
+        note = _note(automation, notified) + (f"\n{report.model_dump_json()}" if automation.subject else "")
+        yield _build_automation(automation.name, automation.trigger, actions, note)
 
 
-def _note(spec: AutomationSpec, audience: Audience | None) -> str:
-    return f"{AUDIENCE_MARK}{audience.model_dump_json()}" if audience and spec.name == _NOTING_NAME else ""
+def _note(automation: AutomationSpec, audience: Audience | None) -> str:
+    return f"{AUDIENCE_MARK}{audience.model_dump_json()}" if audience and automation.name == _NOTING_NAME else ""
 
 
 def _build_automation(name: str, trigger: EventTrigger, actions: list[Any], note: str) -> AutomationCore:
@@ -180,8 +188,12 @@ def _build_action(block: UUID, subject: str, body: str) -> SendNotification:
     return SendNotification(type="send-notification", block_document_id=block, subject=subject, body=body)
 
 
-def _build_receiver_action(audience: Audience, message: Notification) -> SendNotification | CallWebhook:
+def _build_receiver_action(
+    audience: Audience, message: Notification, *, is_about_pool: bool
+) -> SendNotification | CallWebhook:
     subject, body, block = message.subject, message.body, audience.choose_block(message)
+    if audience.style == "json" and is_about_pool:
+        return _build_action(audience.blocks[-1], subject, body)
     if audience.style == "json":
         return _build_json_action(block, message.to_json())
     if audience.style == "slack":  # Slack would read <!channel> and links in what a host has reported
@@ -195,9 +207,9 @@ def _build_json_action(block: UUID, templates: Mapping[str, str]) -> CallWebhook
     return CallWebhook(type="call-webhook", block_document_id=block, payload=f"{{ {', '.join(fields)} }}")
 
 
-def _limit_trigger(spec: AutomationSpec, audience: Audience) -> EventTrigger:
+def _limit_trigger(automation: AutomationSpec, audience: Audience) -> EventTrigger:
     """The trigger for only the clusters of an audience. Prefect can't tell whose the run of a shared deployment is."""
-    trigger = spec.trigger
+    trigger = automation.trigger
     tags = ResourceSpecification(select_tags(*sorted(audience.clusters), SHARED_DEPLOYMENT_TAG))
     related = trigger.match_related if isinstance(trigger.match_related, list) else []
     return trigger.model_copy(update={"match_related": [*related, tags]})
@@ -234,20 +246,23 @@ def _update_audiences(
     for receiver, files in files_by_receiver.items():
         name = _name_audience(receiver, pool)
         try:
-            style, blocks = build_receiver_blocks(receiver)
+            style, blocks = build_receiver_blocks(receiver, missing_worker_automations(pool)[0].to_notification())
         except InputError as error:  # no reason to leave a cluster without backups
             state = (
                 "keeps its previous secret" if name in audiences else "is not notified of crashes or a missing worker"
             )
             emit("warning", Message(f"the receiver {receiver.name} {state}: ", error.text))
         else:
-            names_and_blocks = zip((name, f"{name}-warning", f"{name}-resolve"), blocks, strict=False)
+            suffixes = ("", "-no-worker") if style == "json" else ("", "-warning", "-resolve")
             audiences[name] = Audience(
                 name=name,
                 pool=pool,
                 style=style,
                 is_critical_only=receiver.severity == "critical",
-                blocks=[_save_block(client, key, block, plan_only) for key, block in names_and_blocks],
+                blocks=[
+                    _save_block(client, name + suffix, block, plan_only)
+                    for suffix, block in zip(suffixes, blocks, strict=False)
+                ],
                 clusters=audiences[name].clusters if name in audiences else {},
             )
         if name in audiences:

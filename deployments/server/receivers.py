@@ -47,21 +47,24 @@ _TEMPLATE = Notification(
 
 
 class ReceiverBlocks(NamedTuple):
-    """The one block of a receiver; or a pager's three: for a critical fault, for another one, and for an end."""
+    """The blocks of a receiver, as :class:`flows.runtime.prefect.audiences.Audience` lists them."""
 
     style: MessageStyle
     blocks: list[Block]
 
 
-def build_receiver_blocks(receiver: AlertReceiver) -> ReceiverBlocks:
+def build_receiver_blocks(receiver: AlertReceiver, no_worker: Notification) -> ReceiverBlocks:
     """Return the blocks of a receiver, with its secrets; they are not saved.
+
+    Args:
+        no_worker: The message that its work pool has no worker.
 
     Raises:
         InputError: A secret can't be read, or Prefect's server could not use an address.
     """
     match settings := receiver.integration:
         case WebhookSettings():
-            return _build_webhook_blocks(settings)
+            return _build_webhook_blocks(settings, no_worker)
         case SlackSettings():
             fields = {":title": "", ":message": "text", ":channel": settings.channel}
             return ReceiverBlocks("slack", [_build_json_block(read_url(settings.url), fields)])
@@ -73,15 +76,19 @@ def build_receiver_blocks(receiver: AlertReceiver) -> ReceiverBlocks:
             return ReceiverBlocks("text", [_build_email_block(settings)])
 
 
-def _build_webhook_blocks(settings: WebhookSettings) -> ReceiverBlocks:
-    """Only Prefect's plain webhook can send all fields, but it ignores a web proxy."""
+def _build_webhook_blocks(settings: WebhookSettings, no_worker: Notification) -> ReceiverBlocks:
+    """Only Prefect's plain webhook can fill in all fields, but it ignores a web proxy, and tries only once.
+
+    No run could repeat the message about a missing worker, so that gets a block of Apprise, with fixed fields.
+    """
     url, _, headers = build_webhook_request(settings, _TEMPLATE)
     parts = urlsplit(url)
+    fields = {":title": "subject", ":message": "body", **{f"+{name}": value for name, value in headers.items()}}
     if getproxies().keys() & {parts.scheme, "all"} and not proxy_bypass(parts.netloc.rpartition("@")[2]):
-        fields = {":title": "subject", ":message": "body", **{f"+{name}": value for name, value in headers.items()}}
         return ReceiverBlocks("text", [_build_json_block(url, fields)])
     secret_headers = SecretDict({"Content-Type": "application/json", **headers})
-    return ReceiverBlocks("json", [Webhook(url=SecretStr(url), headers=secret_headers)])
+    fields |= {f":{name}": value for name, value in no_worker.to_json().items() if name not in ("subject", "body")}
+    return ReceiverBlocks("json", [Webhook(url=SecretStr(url), headers=secret_headers), _build_json_block(url, fields)])
 
 
 def _build_json_block(url: str, fields: dict[str, str]) -> Block:

@@ -29,9 +29,8 @@ from deployments.server.registered import RegisteredDeployment, read_registered_
 from deployments.server.specs import DEFAULT_QUEUE
 from flows.declarations.clusters import CheckCluster
 from flows.runtime.load import load_cluster_with_keys
-from flows.runtime.notifications import deliver_local_messages
 from flows.runtime.prefect.incidents import close_ended_approvals, read_incidents
-from flows.runtime.prefect.message_queue import deliver_shared_messages, list_filled_queues
+from flows.runtime.prefect.message_queue import deliver_shared_messages, list_filled_queues, take_local_messages
 from flows.runtime.prefect.pauses import read_pause_end
 from flows.runtime.prefect.recorders import FAULT_SINCE_LABEL, SERVICE_TAG
 from flows.runtime.prefect.server_messages import queue_server_messages
@@ -112,9 +111,8 @@ def find_lost_members(cluster: Cluster) -> frozenset[str]:
 
 
 def _deliver_waiting_messages(name: str, source: Cluster | str, *, has_shared: bool) -> None:
-    waiting = deliver_local_messages(source) if isinstance(source, Cluster) else []
-    if has_shared:
-        waiting += deliver_shared_messages(source)
+    has_local = isinstance(source, Cluster) and take_local_messages(source)
+    waiting = deliver_shared_messages(source) if has_local or has_shared else []
     for message in (message for message in waiting if message.refusal):
         _logger.warning("%s: %s has not accepted a message: %s", name, message.receiver, message.refusal)
 

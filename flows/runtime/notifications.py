@@ -18,12 +18,13 @@ from tasks.base.notifications.delivery import (
 )
 from tasks.base.output.blocks import Block, Table, map_texts
 from tasks.base.output.errors import render_error
-from tasks.base.output.incidents import IncidentKey, IncidentKind, News, Notification, QueuedMessage
+from tasks.base.output.incidents import IncidentKey, IncidentKind, News, Notification
 from tasks.base.output.plain import format_plain
 from tasks.base.output.progress import emit
 from tasks.base.output.report import Report
 from tasks.base.run import current_run
 from tasks.errors import EtcdFlowsError, to_single_line
+lazy from flows.runtime.prefect.message_queue import deliver_behind_shared_messages
 lazy from tasks.base.notifications.sending import send_notification
 
 #: A run that waits for approval.
@@ -56,7 +57,7 @@ def notify_at_end(cluster: Cluster, options: FlowOptions) -> Iterator[None]:
         raise
     finally:
         if not run.is_plan_only:
-            _warn_about_waiting(deliver_local_messages(cluster))
+            _deliver_local_messages(cluster)
 
 
 def _announce(cluster: Cluster, options: FlowOptions, blocks: Iterable[Block], *, has_failed: bool) -> None:
@@ -90,15 +91,11 @@ def _queue_locally(cluster: Cluster, notification: Notification) -> None:
                 emit("warning", Message(f"the receiver {receiver.name} was not notified: ", error.message))
 
 
-def deliver_local_messages(cluster: Cluster) -> list[QueuedMessage]:
-    """Send the messages that wait on this machine, and return those that still do."""
+def _deliver_local_messages(cluster: Cluster) -> None:
+    queue = LocalQueue(cluster)
     with suppress(OSError, EtcdFlowsError):  # flows also work without a state directory
-        return deliver_messages(LocalQueue(cluster), list_senders(cluster))
-    return []
-
-
-def _warn_about_waiting(messages: Iterable[QueuedMessage]) -> None:
-    for message in messages:
-        if message.refusal:
-            text = f"the receiver {message.receiver} has not accepted a message: {message.refusal}"
-            emit("warning", f"{text}; the service or the next run on this machine sends it again")
+        waiting = deliver_behind_shared_messages(cluster) if current_run().has_service and queue.read() else []
+        for message in (*waiting, *deliver_messages(queue, list_senders(cluster))):
+            if message.refusal:
+                text = f"the receiver {message.receiver} has not accepted a message: {message.refusal}"
+                emit("warning", f"{text}; the service or the next run on this machine sends it again")

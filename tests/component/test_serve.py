@@ -459,10 +459,7 @@ def test_the_manuals_script_waits_for_an_approval_and_the_result_is_announced(si
             runbook.kill()
     assert (runbook.returncode, "restored" in output) == (0, True), output
     result_text = webhook.wait_for({subject := "A restore of an etcd cluster is complete (alpha, disaster-restore)"})
-    print(*(f"{body['subject']}\n{body['body']}" for body in webhook.bodies), sep="\n\n")
-    assert re.search(
-        r"(lost|undone).*Requested by on call: disks lost\nApproved by \w", result_text[subject], re.DOTALL
-    )
+    assert re.search(r"undone .*Requested by on call: disks lost\nApproved by \w", result_text[subject], re.DOTALL)
     webhook.server.shutdown()
 
 

@@ -26,17 +26,21 @@ from prefect.flow_engine import run_flow
 from prefect.states import Cancelled, Crashed, Pending
 from deployments.server import automations
 from deployments.server.notifications import register_automations
+from flows.declarations.backups import DisasterRestore
 from flows.declarations.options import DEPLOYMENT_TAG
-from flows.runtime.notifications import APPROVAL_KIND
+from flows.runtime.notifications import APPROVAL_KIND, notify_at_end
 from flows.runtime.prefect import incidents, server_messages
-from flows.runtime.prefect.message_queue import SharedQueue, deliver_shared_messages
+from flows.runtime.prefect.message_queue import SharedQueue, deliver_shared_messages, take_local_messages
 from tasks.base.config.load import load_cluster
+from tasks.base.notifications.delivery import LocalQueue, address_message
 from tasks.base.output.events import make_fault
 from tasks.base.output.incidents import CheckResults, IncidentKey, IncidentKind, News
+from tasks.base.run import Run
 from tests.support.prefect.webhooks import Webhook
 
 steady, flaky, pager, notified, file = Webhook(), Webhook(), Webhook(), Webhook(), Path(sys.argv[1])
-file.write_text(file.read_text() + f'''receivers:
+file.write_text(file.read_text() + f'''pki: {{state_dir: {file.parent}/state}}
+receivers:
 - {{name: steady, webhook: {{url: "{steady.url}"}}}}
 - {{name: flaky, webhook: {{url: "{flaky.url}"}}}}
 - {{name: pager, severity: critical, pagerduty: {{key: env:PAGER_KEY, url: "{pager.url}"}}}}
@@ -50,6 +54,9 @@ def set_down(is_down):
 
 def deliver(source):
     return len(deliver_shared_messages(source) + deliver_shared_messages("--notify"))
+
+def get_id(body):
+    return body["id"]
 
 def list_actions(key):
     return [event["event_action"] for event in pager.bodies if event["dedup_key"].startswith(key)]
@@ -93,7 +100,7 @@ with get_client(sync_client=True) as client:
     assert not flaky.bodies, "the end has overtaken its start"
     assert deliver(cluster) == 0
     assert flaky.bodies[-1] == steady.bodies[-1] and flaky.bodies[-1]["status"] == "resolved", flaky.bodies
-    assert sorted(map(str, flaky.bodies)) == sorted(map(str, steady.bodies)), (flaky.bodies, steady.bodies)
+    assert sorted(flaky.bodies, key=get_id) == sorted(steady.bodies, key=get_id), (flaky.bodies, steady.bodies)
     assert list_actions("No worker") == ["trigger", "resolve"], pager.bodies
 
     # A run whose cluster file is invalid knows no receiver.
@@ -131,6 +138,35 @@ with get_client(sync_client=True) as client:
         deliver(current)
     assert ["DROP" in message["body"] for message in steady.bodies[counts[0] :]] == [True], steady.bodies
     assert "has refused the text" in notified.bodies[counts[1]]["body"], notified.bodies
+
+    # A command's end follows the failure that waits in Prefect, and its failure comes before a later end in Prefect.
+    end = result.to_notification()
+    failure, local = end.model_copy(update={"status": "open"}), LocalQueue(cluster)
+    del steady.bodies[counts[0] :]
+    queue.put(address_message("steady", failure))
+    local.put(address_message("steady", end))
+    with Run() as run, notify_at_end(cluster, DisasterRestore()):
+        run.has_service = True
+    local.put(address_message("steady", failure))
+    assert take_local_messages(cluster) and not local.read()
+    queue.put(address_message("steady", end))
+    deliver(cluster)
+    assert [body["status"] for body in steady.bodies[counts[0] :]] == 2 * ["open", "resolved"], steady.bodies
+
+    # A fault returns while its last end waits. The server tries three times, and the end is sent before we know of it.
+    del steady.bodies[counts[0] :]
+    queue.put(address_message("steady", automations.missing_worker_automations("pool")[1].to_notification()))
+    steady.is_down = lambda: len(steady.refused) < 2
+    send_pool_event("not-ready")
+    deadline = time.time() + 120
+    while len(steady.bodies) == counts[0]:
+        assert time.time() < deadline, steady.refused
+        time.sleep(0.2)
+    deliver(cluster)
+    wait_for_queue("steady", 1)
+    deliver(cluster)
+    assert [body["status"] for body in steady.bodies[counts[0] :]] == ["open", "resolved", "open"], steady.bodies
+    assert steady.bodies[-1] == steady.bodies[-3], steady.bodies
     del steady.bodies[counts[0] :], notified.bodies[counts[1] :]
 
 assert "is Rejected: rejected by bob" in flaky.bodies[7]["body"]

@@ -15,6 +15,7 @@ from aiosmtpd.controller import Controller
 
 from deployments.cli.commands.test_receivers import send_test_message
 from deployments.server import receivers
+from deployments.server.automations import missing_worker_automations
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.load import load_cluster
 from tasks.base.notifications import sending
@@ -99,7 +100,8 @@ def send(directory: Path, integration: str) -> None:
 
 
 def send_through_blocks(directory: Path, integration: str) -> None:
-    blocks: list[Any] = receivers.build_receiver_blocks(load(directory, integration).receivers[0]).blocks
+    no_worker = missing_worker_automations("pool")[0].to_notification()
+    blocks: list[Any] = receivers.build_receiver_blocks(load(directory, integration).receivers[0], no_worker).blocks
     for block in blocks:
         with block.raise_on_failure():
             block.notify("prod-a: this is a test", SUBJECT)

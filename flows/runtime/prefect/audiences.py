@@ -37,7 +37,8 @@ class Audience(BaseModel):
     Attributes:
         name: Name of its block.
         receiver: Its name in the cluster files; empty if an earlier release has registered it.
-        blocks: Its one block; or a pager's three: for a critical fault, for another one, and for an end.
+        blocks: Its one block; or a pager's three: for a critical fault, for another one, and for an end. A
+            webhook's second one is for the server's message about a missing worker.
         clusters: The names of its clusters, by those of their files.
         footer: Added to each text.
     """
@@ -73,7 +74,7 @@ class Audience(BaseModel):
 
     def choose_block(self, message: Notification) -> UUID:
         """Return the block that sends a message."""
-        if len(self.blocks) == 1:
+        if self.style not in ("pagerduty", "opsgenie") or len(self.blocks) == 1:
             return self.blocks[0]
         return self.blocks[-1 if message.status == "resolved" else 0 if message.severity == "critical" else -2]
 

@@ -1,6 +1,7 @@
 """The queues of messages that all workers share, in Prefect's variables: one may see a fault, and another its end.
 
-Each cluster has one, and so has the block of ``--notify``.
+Each cluster has one, and so has the block of ``--notify``. A command leaves its messages in the state directory; they
+are moved here before another one is queued or sent, so that all have one order.
 """
 
 import hashlib
@@ -14,12 +15,13 @@ from typing import Any
 
 import httpx
 from prefect.client.orchestration import SyncPrefectClient, get_client
-from prefect.exceptions import ObjectNotFound
+from prefect.exceptions import ObjectNotFound, PrefectException
 from pydantic import ValidationError
 
 from flows.runtime.prefect.audiences import Audience, list_audiences, read_automations, send_through_block
 from tasks.base.config.cluster import Cluster
 from tasks.base.notifications.delivery import (
+    LocalQueue,
     Sender,
     address_message,
     deliver_messages,
@@ -27,7 +29,7 @@ from tasks.base.notifications.delivery import (
     queue_notification,
 )
 from tasks.base.output.incidents import NOTIFY_RECEIVER, News, Notification, QueuedMessage
-from tasks.errors import InputError
+from tasks.errors import InputError, PkiError
 
 _MESSAGE_TAG = "etcd-flows-message"
 _PAGE_SIZE = 200
@@ -36,6 +38,8 @@ _API_TIMEOUT_SECONDS = 15.0
 _MAX_VALUE_LENGTH = 5000
 #: A lock of this age is that of a process that was killed: an attempt to send takes less.
 _LOCK_LEASE = timedelta(seconds=120)
+#: A sent end is remembered for this time, in which a message that the server has sent just before it is queued.
+_END_MEMORY = timedelta(minutes=5)
 
 
 def read_variables(client: SyncPrefectClient, *tags: str) -> Iterator[dict[str, Any]]:
@@ -84,7 +88,7 @@ def hold_shared_lock(client: SyncPrefectClient, subject: str) -> Iterator[bool]:
 
 
 def list_filled_queues(client: SyncPrefectClient) -> set[str]:
-    """Return the names of the queues that have waiting messages."""
+    """Return the names of the queues that have waiting messages, or remember an end."""
     return {tag for variable in read_variables(client, _MESSAGE_TAG) for tag in variable["tags"]} - {_MESSAGE_TAG}
 
 
@@ -96,6 +100,10 @@ class SharedQueue:
         self._name = name
 
     def read(self) -> list[QueuedMessage]:
+        """Return those that wait."""
+        return [message for message in self.read_with_sent_ends() if not message.accepted]
+
+    def read_with_sent_ends(self) -> list[QueuedMessage]:
         """Return all, in the order of the server's clock: those of workers may differ."""
         variables, messages = read_variables(self._client, _MESSAGE_TAG, self._name), []
         for variable in sorted(variables, key=lambda variable: datetime.fromisoformat(variable["created"])):
@@ -113,7 +121,10 @@ class SharedQueue:
         write_variable(self._client, _format_name(message), value, _MESSAGE_TAG, self._name)
 
     def remove(self, message: QueuedMessage) -> None:
-        """Delete its variable."""
+        """Delete its variable; that of an end, only when it is removed again."""
+        if message.notification.status == "resolved" and not message.accepted:
+            self.put(message.model_copy(update={"accepted": datetime.now(UTC)}))
+            return
         with suppress(ObjectNotFound):
             self._client.delete_variable_by_name(_format_name(message))
 
@@ -165,7 +176,34 @@ def deliver_shared_messages(source: Cluster | str, patience_seconds: float = 0) 
                 key: partial(_send_or_use_block, send, registered.get(key))
                 for key, send in list_senders(source).items()
             }
-        return deliver_messages(SharedQueue(client, name), senders, patience_seconds)
+        queue = SharedQueue(client, name)
+        for message in queue.read_with_sent_ends():
+            if message.accepted and datetime.now(UTC) - message.accepted > _END_MEMORY:
+                queue.remove(message)
+        return deliver_messages(queue, senders, patience_seconds)
+
+
+def take_local_messages(cluster: Cluster) -> bool:
+    """Move the messages of commands on this machine to the end of the shared queue; return whether there were any."""
+    local = LocalQueue(cluster)
+    with suppress(OSError, PkiError):  # flows also work without a state directory
+        names = list_senders(cluster).keys() & {message.receiver for message in local.read()}
+        for name in names:
+            with local.lock(name) as is_locked, open_own_client() as client:
+                for message in local.read() if is_locked else ():
+                    if message.receiver == name:
+                        SharedQueue(client, cluster.name).put(message)
+                        local.remove(message)
+        return bool(names)
+    return False
+
+
+def deliver_behind_shared_messages(cluster: Cluster) -> list[QueuedMessage]:
+    """If the server responds and has messages about a cluster, send those of commands after them."""
+    with suppress(httpx.HTTPError, PrefectException), open_own_client() as client:
+        if cluster.name in list_filled_queues(client) and take_local_messages(cluster):
+            return deliver_shared_messages(cluster)
+    return []
 
 
 def _send_or_use_block(send: Sender, audience: Audience | None, message: Notification) -> None:

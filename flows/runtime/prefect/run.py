@@ -38,7 +38,12 @@ from flows.runtime.prefect.incidents import (
 )
 from flows.runtime.prefect.links import OVERVIEW_PAGE_TITLE, format_ui_link
 from flows.runtime.prefect.logs import STEP_LOGGER_NAME, write_run_log
-from flows.runtime.prefect.message_queue import SharedQueue, deliver_shared_messages, open_own_client
+from flows.runtime.prefect.message_queue import (
+    SharedQueue,
+    deliver_shared_messages,
+    open_own_client,
+    take_local_messages,
+)
 from flows.runtime.prefect.overview import (
     append_overview_link,
     find_overview_page,
@@ -199,6 +204,8 @@ class PrefectRun(Run, OverviewWriter):
         def request_and_deliver(client: SyncPrefectClient) -> None:
             if self.deployed:  # what the watcher does, where there is one; it must not keep the request from being made
                 with suppress(Exception):
+                    if self.cluster:
+                        take_local_messages(self.cluster)
                     queue_server_messages(client)
                     if self.cluster:
                         close_ended_approvals(client, self.cluster)

@@ -97,10 +97,11 @@ def _queue(
 ) -> None:
     for audience in addressees:
         queue, notification = SharedQueue(client, message.find_queue(audience)), message.notification
-        has_overtaken_end = any(  # that of the same fault's last occurrence, which would now close this one
-            (waiting.receiver, waiting.notification.id, waiting.notification.status)
+        has_overtaken_end = any(  # that of the same fault's last occurrence, which closes this one
+            (other.receiver, other.notification.id, other.notification.status)
             == (audience.receiver, notification.id, "resolved")
-            for waiting in queue.read()
+            for other in queue.read_with_sent_ends()
+            if other.queued < firing.occurred <= (other.accepted or firing.occurred)
         )
         if audience not in accepting or has_overtaken_end:
             key = uuid.uuid5(firing.id, audience.name).hex  # the same if this process is killed, and another repeats it

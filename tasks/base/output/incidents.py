@@ -76,6 +76,7 @@ class QueuedMessage(BaseModel, frozen=True):
         key: Identifies it in its queue.
         refusal: Why the last attempt has failed; empty if there was none.
         paused_until: No attempt is made before this time.
+        accepted: Only for an end that is remembered after it was sent: when.
     """
 
     key: str
@@ -84,6 +85,7 @@ class QueuedMessage(BaseModel, frozen=True):
     notification: Notification
     refusal: str = ""
     paused_until: datetime | None = None
+    accepted: datetime | None = None
 
 
 class News(NamedTuple):

@@ -165,8 +165,10 @@ def test_each_notification_reads_only_what_its_event_has(style: MessageStyle) ->
 
 
 def test_a_webhook_gets_the_same_fields_from_the_server_as_from_a_run() -> None:
-    messages = [Notification.model_validate_json(render(action.payload)) for action in list_actions("json", [uuid4()])]
+    actions = list_actions("json", blocks := [uuid4(), uuid4()])
+    (no_worker,) = (action for action in actions if action.block_document_id == blocks[1])
+    assert no_worker.subject == "No worker of etcd-flows is running (prod-a)"
+    messages = [Notification.model_validate_json(render(action.payload)) for action in actions if action != no_worker]
     assert {message.status for message in messages} == {"open"}
     assert any(message.body.startswith("prod-a: disaster-restore has crashed") for message in messages)
-    subjects = [message.subject for message in messages if message.cluster != "prod-a"]
-    assert subjects == ["No worker of etcd-flows is running (prod-a)"]
+    assert {message.cluster for message in messages} == {"prod-a"}
