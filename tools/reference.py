@@ -42,6 +42,11 @@ DOCS = ROOT / "docs"
 MARK = "<!-- from here on made by `make docs` -->"
 #: Flows that lock no host, so that several runs can be active at the same time.
 UNLOCKED = frozenset({"preflight-cluster", "prune-snapshots", "check-cluster", "restore-drill"})
+#: Sections of the cluster file whose keys are listed in another place.
+_REPEATED_SECTION = re.compile(
+    r".+\.ssh|monitoring\.\w+\.release"
+    r"|monitoring\.receivers\[]|snapshots\.stores\[]\.retention|restore\.after_verification\[]"
+)
 
 
 def pages() -> dict[Path, str]:
@@ -99,9 +104,10 @@ def cluster_file_page() -> str:
         "- Secrets are not written into the file, but set **by reference**: `env:NAME` is an environment variable,",
         "  `file:PATH` a file on the worker, and `block:secret/NAME` a",
         "  [block in Prefect](prefect.md#credentials-from-blocks).",
-        "- Sections with the same keys are listed only once: every `ssh` has the keys of the top-level one,",
-        "  `restore.after_verification` those of `restore.before_stop`, and a `jump` inside `ssh.jump` those of",
-        "  `ssh.jump`.",
+        "- Sections with the same keys are listed only once. For those of any `ssh`, `jump`, `release`, `retention` or",
+        "  `receivers`, see [`ssh`](#ssh), [`ssh.jump`](#sshjump), [`etcd.release`](#etcdrelease),",
+        "  [`snapshots.retention`](#snapshotsretention) and [`receivers`](#receivers). `restore.after_verification` has",
+        "  the keys of `restore.before_stop`.",
         "",
         "`etcd-flows validate FILE` reports all problems in one run, and warns about settings that have no effect. It",
         "also checks the keys and certificates for etcd and the stores that this machine has, but connects to nothing.",
@@ -130,7 +136,7 @@ def _rows(group: JsonSchema, schema: JsonSchema, prefix: str) -> Iterator[tuple[
         default, meaning = _state_default_once(default, value["description"])
         yield f"`{key}`", default, example, meaning.replace("|", "\\|")
         if inner and inner is not group:  # a jump host's own jump host has the same keys again
-            yield from _rows(inner, schema, f"{key}.") if not _is_override(key) else ()
+            yield from _rows(inner, schema, f"{key}.") if not _REPEATED_SECTION.fullmatch(key) else ()
 
 
 def _state_default_once(cell: str, description: str) -> tuple[str, str]:
@@ -140,11 +146,6 @@ def _state_default_once(cell: str, description: str) -> tuple[str, str]:
         return "none", meaning
     is_repeated = stated.replace("`", "").removesuffix(".") == cell.strip("`").removesuffix(".0")
     return cell, meaning if is_repeated else description
-
-
-def _is_override(key: str) -> bool:
-    """A host's or hook's own ``ssh`` has the keys of the top-level one; both lists of hooks have the same keys."""
-    return key.endswith(".ssh") or key == "restore.after_verification[]"
 
 
 def _group_inside(value: JsonSchema, schema: JsonSchema) -> tuple[JsonSchema | None, str]:
