@@ -154,15 +154,6 @@ def test_the_tutorial_builds_backs_up_and_restores_a_cluster(newcomer: TutorialR
     assert etcdctl(hosts[2], "get greeting --print-value-only").strip() == "hello"
 
 
-@pytest.mark.extended  # test_backup.py backs up to the same server
-def test_the_tutorial_backs_up_to_s3(newcomer: TutorialReader, running_s3: S3Server) -> None:
-    bucket = _use_new_bucket(newcomer.tutorial, running_s3)
-    assert "from store offsite was restored successfully" in newcomer.tutorial.run_chapter(
-        "Optional: a second copy in S3"
-    )
-    assert _count_snapshots(running_s3, bucket) == 1
-
-
 @pytest.mark.extended  # tests/component/test_serve.py does the same on one machine
 def test_the_documented_server_backs_up_and_restores_through_the_api(newcomer: TutorialReader) -> None:
     """Uses the previous test's cluster. Repeating the commands starts another run; without a server, they fail."""
