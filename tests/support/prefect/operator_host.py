@@ -71,8 +71,8 @@ class OperatorHost:
             self.host.share_directory(packages, _OTHERS)
         if Path("/usr") != _BASE:
             self.host.share_directory(_BASE, _PYTHON)
-            # In case Python links a shared libpython.
-            self.host.write("/etc/ld.so.conf.d/lent.conf", f"{_PYTHON}/lib\n")
+            # Only a shared libpython: the other libraries there, such as OpenSSL, would replace those of the system.
+            self.host.exec(f"find {_PYTHON}/lib -maxdepth 1 -name 'libpython*' -exec cp -t /usr/local/lib {{}} +")
             self.host.exec("ldconfig")
         self.check_out(wheel, "etcd-flows", *([_OTHERS] if packages else []), source=source)
 
