@@ -58,7 +58,7 @@ def find_changed_secrets(cluster: Cluster, shell: Mapping[str, str], service: Ma
 
 
 def is_copy_outdated(copy: Path, original: Path) -> bool:
-    """Whether a file has got other content since it was copied. A copy that was renewed by hand is not outdated."""
+    """Whether a file has changed since it was copied. A copy that was renewed by hand is not outdated."""
     try:
         is_newer = original.is_file() and original.stat().st_mtime > copy.stat().st_mtime
         return is_newer and original.read_bytes() != copy.read_bytes()

@@ -174,7 +174,7 @@ def check_no_host_is_local(handover: Handover) -> None:
 
 
 def propose_overwriting(handover: Handover) -> None:
-    """Ask for a confirmation if the operator's file would undo changes that the service's file has got since."""
+    """Ask for a confirmation if the operator's file would undo later changes of the service's file."""
     if handover.is_new or handover.is_service_file:
         return
     target, present = handover.service_file, handover.service_file.read_bytes()
@@ -463,7 +463,7 @@ def _plan_record(handover: Handover) -> Iterator[ServiceStep]:
         origin.file = origin.file if os.path.lexists(origin.file) else handover.file
     if origin != read_origin(handover.file.stem):
         write = partial(write_root_file, origin_path(handover.file.stem), origin.model_dump_json().encode())
-        yield ServiceStep(f"record that the service has got this version of {handover.file}", write)
+        yield ServiceStep(f"record that this version of {handover.file} was handed over", write)
 
 
 def _write_cluster_file(file: Path, content: bytes, mode: int) -> None:

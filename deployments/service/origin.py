@@ -1,4 +1,4 @@
-"""The record of a cluster's handovers: which versions of its file the service has got, and where to return the rest."""
+"""The record of a cluster's handovers: which versions of its file were handed over, and where to return the rest."""
 
 import hashlib
 from pathlib import Path

@@ -1,6 +1,6 @@
 """What a machine needs to take the place of a lost one: the current cluster file, the CA, and a trusted signing key.
 
-The kept cluster file says whose signatures count. The file in the newest backup is only a proposal, since somebody who
+The operator's cluster file says whose signatures count. The file in the newest backup is only a proposal: somebody who
 has left may have signed it (design.md#current-file).
 """
 
@@ -146,8 +146,8 @@ def plan_trusted_key(handover: Handover, machine: str) -> None:
         text = handover.source.append_item(_TRUSTED_KEYS, public_key, machine)
         handover.use_text(text, parse_cluster(text.encode(), handover.file, handover.source.context.environ).cluster)
         handover.notes.append(
-            f"the service's file lists its signing key. The next machine needs that, too: in {handover.file} and in "
-            f"the copy that you keep, add this line to snapshots.signing.trusted_keys: - {public_key}"
+            "the next machine needs the service's signing key: afterwards, copy snapshots.signing.trusted_keys from "
+            f"{handover.service_file} to {handover.file}, and to the copy that you keep"
         )
 
 

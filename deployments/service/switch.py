@@ -12,7 +12,6 @@ import os
 import pwd
 import shutil
 import sys
-from contextlib import suppress
 from pathlib import Path
 
 import click
@@ -70,7 +69,7 @@ def switch_to_service(context: click.Context) -> None:
 
     Raises:
         InputError: It is also about other clusters, or this user has no sudo.
-        Refused: The user's cluster file or secrets differ from what the service has got.
+        Refused: The user's cluster file or secrets differ from the service's.
     """
     parameter = next((name for name in _CLUSTER_PARAMETERS if name in context.params), None)
     if (
@@ -114,12 +113,11 @@ def _find_service_cluster(argument: str, *, prefer_service: bool) -> Path | None
         return find_service_file(file.resolve().stem) or find_service_file(file.stem)
     if (origin := read_origin(file.stem)) and (service_file := find_service_file(file.stem)) and file.is_file():
         content = file.read_bytes()
-        with suppress(PermissionError):
-            if content == service_file.read_bytes():
-                return service_file
+        if not os.access(service_file, os.R_OK) or content == service_file.read_bytes():
+            return service_file  # a private one is compared after sudo
         if origin.classify(content) != "applied":
             raise Refused(
-                f"{file} is not the version that the service has got last",
+                f"{file} differs from the version that was last handed over to the service",
                 state="nothing was changed",
                 remedy=Message(
                     "hand it over: ",

@@ -70,7 +70,7 @@ StateDirectory={SERVICE_HOME.name}
 StateDirectoryMode=0700
 Environment=HOME={SERVICE_HOME}
 Environment=ETCD_FLOWS_CLUSTERS={CLUSTERS_DIR}
-# Secrets that cluster files name as env:NAME; owned by root, mode 0600.
+# Secrets that cluster files name as env:NAME. Only root can write them, and each run reads them anew.
 EnvironmentFile=-{SECRETS_FILE}
 # systemd drops a variable that follows a byte order mark, which some editors write.
 ExecStartPre=-+/bin/sh -c '{_REMOVE_BYTE_ORDER_MARKS}'
