@@ -11,15 +11,8 @@ from pathlib import Path
 
 from deployments.cli.ssh_config import split_destination
 from deployments.service.handover import Handover
-from deployments.service.keys import render_addition
 from deployments.service.layout import SERVICE_SSH_DIR
-from deployments.service.logins import (
-    Login,
-    LoginFacts,
-    change_authorized_keys,
-    name_login,
-    with_operators_keys,
-)
+from deployments.service.logins import Login, LoginFacts, authorize_service, name_login, with_operators_keys
 from deployments.service.system import ServicePlan, ServiceStep, get_service_account, read_service_file
 from tasks.base.config.cluster import Host
 from tasks.base.messages import Message
@@ -63,9 +56,9 @@ def plan_host_access(
         *_plan_known_hosts(reached),
         *_plan_ssh_config([fact.login for fact in (facts if handover.is_new else reached)]),
     ]
-    if logins := [fact.login for fact in reached if not all(key in fact.authorized_keys for key in public_keys)]:
-        add = partial(change_authorized_keys, handover.operator, logins, render_addition(public_keys))
-        steps.append(ServiceStep(f"add the service's keys to authorized_keys of {', '.join(map(str, logins))}", add))
+    if lacking := [fact for fact in reached if not all(key in fact.authorized_keys for key in public_keys)]:
+        summary = f"add the service's keys to authorized_keys of {', '.join(str(fact.login) for fact in lacking)}"
+        steps.append(ServiceStep(summary, partial(authorize_service, handover.operator, lacking, public_keys)))
     if failures := {str(fact.login): fact.error for fact in facts if fact.error}:
         note = Message(
             f"{handover.operator.name} can't run commands as {', '.join(failures)} (",

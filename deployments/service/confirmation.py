@@ -38,7 +38,7 @@ class Confirmation:
     """The options of the command.
 
     Args:
-        names: The clusters for which all is confirmed in advance.
+        names: The clusters for which all is confirmed in advance, and machines that are lost.
     """
 
     names: tuple[str, ...]

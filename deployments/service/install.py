@@ -41,7 +41,8 @@ from deployments.service.layout import (
     is_service_file,
     list_service_files,
 )
-from deployments.service.logins import inspect_logins, list_logins
+from deployments.service.logins import LoginFacts, inspect_logins, list_logins, name_login
+from deployments.service.other_machines import find_other_machines
 from deployments.service.runs import (
     check_no_cluster_is_being_changed,
     has_receivers,
@@ -64,7 +65,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.config.load import ClusterFileError, load_cluster, parse_cluster
 from tasks.base.config.values import PathContext
 from tasks.base.local.service_account import ACCOUNT_NAME
-from tasks.base.messages import Command, Message, Wording
+from tasks.base.messages import Command, Message, Options, Wording
 from tasks.errors import Refused, raise_if_errors
 from tasks.health.checks.access import list_ssh_hosts
 
@@ -82,6 +83,7 @@ class _Service:
     named_paths: dict[str, set[Path]]
     access: revocation.AccessRecord
     variables: dict[str, str] = field(default_factory=dict)  # those that change
+    is_confirmed: bool = True  # false only with --plan
     access_steps: list[ServiceStep] = field(default_factory=list)
     notes: list[Wording] = field(default_factory=list)
 
@@ -102,12 +104,12 @@ def plan_installation(operator: Account, files: Sequence[Path], confirmation: Co
     previous_clusters, named_paths = _read_service_clusters(environ)
     previous_access = revocation.read_access_record()
     access, public_keys = previous_access.model_copy(deep=True), [key.public for key in keys]
+    for name, cluster in previous_clusters.items():
+        access.set_hosts(name, list_ssh_hosts(cluster))
     service = _Service(unit, public_keys, dict(environ), dict(previous_clusters), named_paths, access)
     handovers = [_plan_handover(operator, file, service, confirmation) for file in files]
     clusters, names = service.clusters, [handover.file.stem for handover in handovers]
 
-    for cluster in (*previous_clusters.values(), *clusters.values()):
-        access.add_hosts(list_ssh_hosts(cluster))
     recording = [*revocation.plan_access_record(access, previous_access)]
     removal = _plan_removed_hosts(operator, handovers, service)
     while_stopped = [
@@ -122,8 +124,8 @@ def plan_installation(operator: Account, files: Sequence[Path], confirmation: Co
         *_plan_account(),
         *_plan_read_access(),
         *plan_service_keys(keys),
-        *recording,
         *service.access_steps,
+        *recording,
         *(step for handover in handovers for step in handover.preparations),
         *(_plan_stop() if is_stopped else ()),
         *while_stopped,
@@ -162,14 +164,7 @@ def _plan_handover(operator: Account, file: Path, service: _Service, confirmatio
         replacement.propose_current_file(handover)
         replacement.plan_ca_recovery(handover)
     check_no_host_is_local(handover)
-    if handover.is_new:
-        _propose_lost_machines(
-            handover,
-            revocation.find_other_machines(
-                facts, handover.cluster, [*service.public_keys, *service.access.retired_keys]
-            ),
-            service,
-        )
+    lost_keys = _select_lost_keys(handover, facts, service, confirmation)
     if not handover.is_service_file:
         replacement.plan_trusted_key(handover, f"{ACCOUNT_NAME}@{socket.gethostname()}")
     other_paths = {path for other, paths in service.named_paths.items() if other != name for path in paths}
@@ -186,44 +181,59 @@ def _plan_handover(operator: Account, file: Path, service: _Service, confirmatio
     is_confirmed = confirmation.ask(cluster.name, handover.proposal)
 
     if (hosts := list_operators_hosts(handover)) != own_hosts:  # the operator's logins go only where they have agreed
-        if not is_confirmed:
-            service.notes.append(f"this plan lacks the steps for hosts that only the backup's file of {name} has")
-        else:
+        if is_confirmed:
             facts = inspect_logins(operator, list_logins(operator, hosts))
-    access_plan = plan_host_access(handover, facts, service.public_keys, service.access.hosts)
-    service.access_steps += (*access_plan.steps, *revocation.plan_retired_keys(operator, facts, service.access))
+        else:
+            service.is_confirmed = False
+            service.notes.append(f"this plan lacks the steps for hosts that only the backup's file of {name} has")
+    access_plan = plan_host_access(handover, facts, service.public_keys, revocation.read_access_record().hosts)
+    service.access.set_hosts(name, list_ssh_hosts(service.clusters[name]))
+    lost_keys = service.access.retire_keys(name, lost_keys, facts)
+    service.access_steps += (*access_plan.steps, *revocation.plan_retired_keys(operator, facts, lost_keys))
     service.notes += (*handover.notes, *access_plan.notes)
     if handover.is_from_store or (handover.is_service_file and not is_service_file(file)):
         service.notes.append(f"the service's {handover.service_file} has changes that {file} lacks; copy them there")
     return handover
 
 
-def _propose_lost_machines(handover: Handover, machines: Sequence[revocation.OtherMachine], service: _Service) -> None:
-    """A worker removes no keys: the other workers may be out of its reach, and in use all the same."""
-    lost = [] if service.unit == WORKER_UNIT else revocation.select_lost_machines(machines)
-    for machine in machines:
-        if machine in lost:
-            silence = f"which does not respond at {', '.join(sorted(machine.addresses))}"
+def _select_lost_keys(
+    handover: Handover, facts: Sequence[LoginFacts], service: _Service, confirmation: Confirmation
+) -> list[str]:
+    """Return the keys of the machines that the operator has named, and propose those of others that seem to be lost.
+
+    A worker counts as lost only if it is named: the others may be out of this machine's reach, and in use all the same.
+    """
+    members, keys = {*map(name_login, handover.cluster.hosts)}, list[str]()
+    has_workers = service.unit == WORKER_UNIT or handover.cluster.pki.shared
+    for machine in find_other_machines(
+        [fact.authorized_keys for fact in facts if str(fact.login) in members],
+        [fact.authorized_keys for fact in facts if str(fact.login) not in members],
+        service.public_keys,
+    ):
+        is_named = machine.name in confirmation.names
+        reason = machine.explain_loss() if handover.is_new and not (is_named or has_workers) else ""
+        if reason:
             handover.proposal.add(
-                f"The hosts accept the SSH keys of the service on {machine.name}, "
-                f"{silence if machine.addresses else 'which may still be running'}. These keys would be removed."
+                f"The service on {machine.name} seems to be lost: {reason}. Its SSH keys would be removed."
             )
-            service.access.retired_keys += sorted(machine.keys)
-        else:
-            handover.notes.append(
-                f"the service on {machine.name} may be in use, and keeps its SSH keys on the hosts. To end that, run "
-                f"`service uninstall` there, or remove the lines with etcd-flows@{machine.name} from authorized_keys"
-            )
+        if reason or is_named:
+            keys += (line.identity for line in machine.lines)
+        elif handover.is_new:
+            note = f"the service on {machine.name} may be in use, and keeps its SSH keys; if it is lost, run this with "
+            handover.notes.append(Message(note, Options("--confirm", machine.name)))
+    return keys
 
 
 def _plan_removed_hosts(operator: Account, handovers: Sequence[Handover], service: _Service) -> ServicePlan:
     """Only with a named cluster, which brings the operator's login; and not while a file's hosts are unknown."""
-    if not handovers or any(file.stem not in service.clusters for file in list_service_files()):
+    is_any_invalid = any(file.stem not in service.clusters for file in list_service_files())
+    if not handovers or not service.is_confirmed or is_any_invalid:
         return ServicePlan([], [])
-    hosts = [host for cluster in service.clusters.values() for host in list_ssh_hosts(cluster)]
-    before = service.access.model_copy(deep=True)
-    plan = revocation.plan_removed_hosts(operator, handovers[0].ssh_key, service.access, hosts, service.public_keys)
-    return plan._replace(steps=[*plan.steps, *revocation.plan_access_record(service.access, before)])
+    access, before = service.access, service.access.model_copy(deep=True)
+    if service.unit == SERVE_UNIT:  # a worker may get the files that it lacks from Git
+        access.clusters = {name: hosts for name, hosts in access.clusters.items() if name in service.clusters}
+    plan = revocation.plan_removed_hosts(operator, handovers[0].ssh_key, access, service.public_keys)
+    return plan._replace(steps=[*plan.steps, *revocation.plan_access_record(access, before)])
 
 
 def _describe_shared_secrets(

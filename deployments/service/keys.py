@@ -25,7 +25,9 @@ _GENERATORS: dict[Path, Callable[[], serialization.SSHPrivateKeyTypes]] = {
 }
 SERVICE_KEY_FILES = tuple(_GENERATORS)
 _SERVICE_LINE = re.compile(
-    r"([a-z0-9-]{1,40} [A-Za-z0-9+/=]{40,800}) etcd-flows@([\w.-]{1,253})(?: from ([0-9a-fA-F.:]{2,45}))?", re.ASCII
+    r"([a-z0-9-]{1,40} [A-Za-z0-9+/=]{40,800}) etcd-flows@([\w.-]{1,253})"
+    r"(?: from ([0-9a-fA-F.:]{2,45})(?: (SHA256:[A-Za-z0-9+/]{43}))?)?",
+    re.ASCII,
 )
 
 #: Prints the address from which the login has come, and then the authorized keys.
@@ -39,15 +41,14 @@ if ! grep -qsF -- "$key" "$HOME/.ssh/authorized_keys"; then
   umask 077
   mkdir -p "$HOME/.ssh"
   cd "$HOME/.ssh"
-  client=${SSH_CLIENT:-}
   [ -z "$(tail -c 1 authorized_keys 2>/dev/null)" ] || echo >>authorized_keys
-  printf '%s %s\\n' "$key" "$comment${client:+ from ${client%% *}}" >>authorized_keys
+  printf '%s %s\\n' "$key" "$comment" >>authorized_keys
   sync authorized_keys . ..
 fi
 """
 _REMOVE_KEY_SCRIPT = """
-if grep -qsF -- "$key" "$HOME/.ssh/authorized_keys"; then
-  sed -i --follow-symlinks "\\\\#$key#d" "$HOME/.ssh/authorized_keys"
+if grep -qs -- "$pattern" "$HOME/.ssh/authorized_keys"; then
+  sed -i --follow-symlinks "\\\\#$pattern#d" "$HOME/.ssh/authorized_keys"
   sync "$HOME/.ssh/authorized_keys" "$HOME/.ssh"
 fi
 """
@@ -65,12 +66,19 @@ class AuthorizedKey(NamedTuple):
     """A line that ``service install`` has written on some machine.
 
     Args:
-        address: That of the machine, as the host has seen it; empty if unknown.
+        address: That of the machine; empty if the host has seen only a gateway's.
+        host_key: The fingerprint that SSH has presented at that address; empty if none.
     """
 
     public: str
     machine: str
     address: str
+    host_key: str
+
+    @property
+    def identity(self) -> str:
+        """The start of the line. With the name, one host can't pass off a person's key as that of a lost machine."""
+        return f"{self.public} etcd-flows@{self.machine}"
 
 
 def read_service_keys() -> list[ServiceKey]:
@@ -104,14 +112,15 @@ def _comment() -> str:
 def parse_service_lines(authorized_keys: str) -> list[AuthorizedKey]:
     """Return the lines of all services; one that a person has written or edited is none of them. Pure."""
     matches = filter(None, map(_SERVICE_LINE.fullmatch, authorized_keys.splitlines()))
-    return [AuthorizedKey(match[1], match[2], match[3] or "") for match in matches]
+    return [AuthorizedKey(*match.groups("")) for match in matches]
 
 
-def render_addition(public_keys: Iterable[str]) -> str:
-    """Return the script that authorizes keys as those of this machine's service."""
-    return "".join(shell_assignments(key=key, comment=_comment()) + _ADD_KEY_SCRIPT for key in public_keys)
+def render_addition(public_keys: Iterable[str], place: str) -> str:
+    """Return the script that authorizes keys as those of this machine's service; each line ends with ``place``."""
+    return "".join(shell_assignments(key=key, comment=_comment() + place) + _ADD_KEY_SCRIPT for key in public_keys)
 
 
-def render_removal(public_keys: Iterable[str]) -> str:
-    """Return the script that removes keys from ``authorized_keys``."""
-    return "".join(shell_assignments(key=key) + _REMOVE_KEY_SCRIPT for key in public_keys)
+def render_removal(keys: Iterable[str]) -> str:
+    """Return the script that removes the lines with these public keys or identities from ``authorized_keys``."""
+    patterns = (key.replace(".", r"\.") + r"\([[:space:]]\|$\)" for key in keys)
+    return "".join(shell_assignments(pattern=pattern) + _REMOVE_KEY_SCRIPT for pattern in patterns)

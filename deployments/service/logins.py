@@ -1,6 +1,6 @@
 """The operator's logins to the accounts that the service uses on hosts and jump hosts."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -8,7 +8,8 @@ from typing import NamedTuple
 
 from deployments.cli.known_hosts import trust_host
 from deployments.cli.ssh_config import SshClientConfig, read_ssh_config
-from deployments.service.keys import READ_KEYS_SCRIPT, SERVICE_KEY_FILES
+from deployments.service.keys import READ_KEYS_SCRIPT, SERVICE_KEY_FILES, render_addition
+from deployments.service.other_machines import describe_this_machine
 from deployments.service.system import Account
 from tasks.base.config.cluster import Host, JumpHost
 from tasks.errors import EtcdFlowsError
@@ -120,6 +121,13 @@ def inspect_logins(operator: Account, logins: Iterable[Login]) -> list[LoginFact
         facts = list(pool.map(inspect, logins))
         close_all_connections()
     return facts
+
+
+def authorize_service(operator: Account, facts: Sequence[LoginFacts], public_keys: Sequence[str]) -> None:
+    """Add the service's keys to those of these accounts that lack them."""
+    for address in dict.fromkeys(fact.own_address for fact in facts):
+        logins = [fact.login for fact in facts if fact.own_address == address]
+        change_authorized_keys(operator, logins, render_addition(public_keys, describe_this_machine(address)))
 
 
 def change_authorized_keys(operator: Account, logins: Iterable[Login], script: str) -> None:

@@ -4,12 +4,8 @@ A record has the hosts that the service has used, since a cluster file forgets t
 since a host may be down when these are removed.
 """
 
-import ipaddress
 import json
-import socket
-from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -17,10 +13,12 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from deployments.service.keys import AuthorizedKey, parse_service_lines, render_addition, render_removal
+from deployments.service.keys import render_removal
 from deployments.service.layout import ACCESS_FILE
 from deployments.service.logins import (
+    Login,
     LoginFacts,
+    authorize_service,
     change_authorized_keys,
     inspect_logins,
     list_logins,
@@ -28,13 +26,13 @@ from deployments.service.logins import (
     with_operators_keys,
 )
 from deployments.service.system import Account, ServicePlan, ServiceStep, write_root_file
-from tasks.base.config.cluster import Cluster, Host, JumpHost, SshSettings
+from tasks.base.config.cluster import Host, JumpHost, SshSettings
 from tasks.base.config.load import parse_cluster
 from tasks.base.messages import Message
 
 #: For how long a removed host that does not respond is tried again.
 _RETRY_PERIOD = timedelta(days=30)
-_SSH_PORT, _CONNECT_SECONDS = 22, 3
+_CONNECT_SECONDS = 3
 
 
 class AccessRecord(BaseModel):
@@ -42,17 +40,31 @@ class AccessRecord(BaseModel):
 
     Attributes:
         hosts: By ``USER@ADDRESS``, the section ``ssh`` that leads there, without credentials.
-        removed_at: Since when no cluster has had some of them.
-        retired_keys: The public keys of lost machines.
+        clusters: By the name of each cluster's file, those of them that it has now.
+        removed_at: Since when no cluster has had the others.
+        retired_keys: By the same name, the keys of lost machines that a host which was down may still accept.
     """
 
     hosts: dict[str, dict[str, Any]] = {}
+    clusters: dict[str, list[str]] = {}
     removed_at: dict[str, datetime] = {}
-    retired_keys: list[str] = []
+    retired_keys: dict[str, list[str]] = {}
 
-    def add_hosts(self, hosts: Iterable[Host]) -> None:
-        """Record hosts that the service uses."""
+    def set_hosts(self, cluster: str, hosts: Sequence[Host]) -> None:
+        """Record the hosts that a cluster has."""
         self.hosts |= {name_login(host): _describe_route(host.ssh) for host in hosts}
+        self.clusters[cluster] = [*map(name_login, hosts)]
+
+    def retire_keys(self, cluster: str, new_keys: Iterable[str], facts: Iterable[LoginFacts]) -> list[str]:
+        """Return these keys and the recorded ones. Once each host was reached, they are forgotten."""
+        keys = sorted({*new_keys, *self.retired_keys.pop(cluster, ())})
+        if keys and (self.list_removed_hosts() or any(fact.error and str(fact.login) in self.hosts for fact in facts)):
+            self.retired_keys[cluster] = keys
+        return keys
+
+    def list_removed_hosts(self) -> list[str]:
+        """Return the hosts that no cluster has any more."""
+        return [name for name in self.hosts if not any(name in names for names in self.clusters.values())]
 
 
 def _describe_route(ssh: SshSettings | JumpHost) -> dict[str, Any]:
@@ -74,30 +86,34 @@ def plan_access_record(record: AccessRecord, previous: AccessRecord) -> Iterator
 
 
 def plan_removed_hosts(
-    operator: Account, ssh_key: Path | None, record: AccessRecord, hosts: Sequence[Host], public_keys: Sequence[str]
+    operator: Account, ssh_key: Path | None, record: AccessRecord, public_keys: Sequence[str]
 ) -> ServicePlan:
     """Plan to remove the service's keys from the hosts that it no longer uses, and update the record.
 
     Args:
         ssh_key: The operator's; None for the agent and the default ones.
-        hosts: All that the service's clusters have now.
     """
-    plan, now, used_names = ServicePlan([], []), datetime.now(UTC), {*map(name_login, hosts)}
-    record.removed_at = {name: record.removed_at.get(name, now) for name in record.hosts if name not in used_names}
+
+    def list_recorded_logins(names: Iterable[str]) -> list[Login]:
+        hosts = [_build_host(record.hosts[name]) for name in names]
+        return list_logins(operator, with_operators_keys(hosts, operator, ssh_key))
+
+    plan, now = ServicePlan([], []), datetime.now(UTC)
+    record.removed_at = {name: record.removed_at.get(name, now) for name in record.list_removed_hosts()}
     if not record.removed_at:
         return plan
-    used_logins = list_logins(operator, with_operators_keys(hosts, operator, ssh_key))
-    removed = with_operators_keys([_build_host(record.hosts[name]) for name in record.removed_at], operator, ssh_key)
-    logins = [login for login in list_logins(operator, removed) if str(login) not in {*map(str, used_logins)}]
-    facts, keys = inspect_logins(operator, logins), [*public_keys, *record.retired_keys]
+    used_logins = list_recorded_logins(name for name in record.hosts if name not in record.removed_at)
+    logins = [login for login in list_recorded_logins(record.removed_at) if str(login) not in {*map(str, used_logins)}]
+    facts = inspect_logins(operator, logins)
+    keys = [*public_keys, *(key for keys in record.retired_keys.values() for key in keys)]
     if authorized := [fact.login for fact in facts if _has_any(fact, keys)]:
         summary = f"remove the service's keys from {', '.join(map(str, authorized))}, which no cluster has any more"
         plan.steps.append(
             ServiceStep(summary, partial(change_authorized_keys, operator, authorized, render_removal(keys)))
         )
         # One of them may be another name of a host that is in use, or share its home with one.
-        if kept := [fact.login for fact in inspect_logins(operator, used_logins) if _has_any(fact, public_keys)]:
-            restore = partial(change_authorized_keys, operator, kept, render_addition(public_keys))
+        if kept := [fact for fact in inspect_logins(operator, used_logins) if _has_any(fact, public_keys)]:
+            restore = partial(authorize_service, operator, kept, public_keys)
             plan.steps.append(ServiceStep("make sure that the other hosts still have them", restore))
     errors = {str(fact.login): fact.error for fact in facts if fact.error}
     for name, error in errors.items():
@@ -119,58 +135,8 @@ def _build_host(route: dict[str, Any]) -> Host:
     return parse_cluster(json.dumps({"name": "removed", "hosts": [host]}).encode(), ACCESS_FILE, {}).cluster.hosts[0]
 
 
-def plan_retired_keys(operator: Account, facts: Iterable[LoginFacts], record: AccessRecord) -> Iterator[ServiceStep]:
+def plan_retired_keys(operator: Account, facts: Iterable[LoginFacts], keys: Sequence[str]) -> Iterator[ServiceStep]:
     """Remove the keys of lost machines from those of these accounts that have them."""
-    if logins := [fact.login for fact in facts if _has_any(fact, record.retired_keys)]:
-        remove = partial(change_authorized_keys, operator, logins, render_removal(record.retired_keys))
+    if logins := [fact.login for fact in facts if _has_any(fact, keys)]:
+        remove = partial(change_authorized_keys, operator, logins, render_removal(keys))
         yield ServiceStep(f"remove the lost machine's keys from {', '.join(map(str, logins))}", remove)
-
-
-@dataclass
-class OtherMachine:
-    """A machine whose service has keys on a cluster's hosts.
-
-    Args:
-        addresses: Where the hosts have seen it; not those that they see this machine at, as behind one jump host.
-    """
-
-    name: str
-    keys: set[str] = field(default_factory=set)
-    addresses: set[str] = field(default_factory=set)
-
-
-def find_other_machines(facts: Iterable[LoginFacts], cluster: Cluster, known_keys: Sequence[str]) -> list[OtherMachine]:
-    """Return the machines whose services have other keys than these on the members' hosts. Pure."""
-    lines = defaultdict[str, list[AuthorizedKey]](list)
-    own_addresses, member_names = {""}, {*map(name_login, cluster.hosts)}
-    for fact in (fact for fact in facts if str(fact.login) in member_names):
-        own_addresses.add(fact.own_address)
-        for line in parse_service_lines(fact.authorized_keys):
-            if line.public not in known_keys:
-                lines[line.machine].append(line)
-    return [
-        OtherMachine(
-            name, {line.public for line in lines[name]}, {line.address for line in lines[name]} - own_addresses
-        )
-        for name in sorted(lines)
-    ]
-
-
-def select_lost_machines(machines: Sequence[OtherMachine]) -> list[OtherMachine]:
-    """A machine that responds may be in use. One without an address counts as lost only if there is no other."""
-    return [
-        machine
-        for machine in machines
-        if (machine.addresses or len(machines) == 1) and not any(map(_responds, sorted(machine.addresses)[:4]))
-    ]
-
-
-def _responds(address: str) -> bool:
-    """Whether a machine accepts or refuses a connection to SSH's port; nothing is sent."""
-    try:
-        socket.create_connection((str(ipaddress.ip_address(address)), _SSH_PORT), _CONNECT_SECONDS).close()
-    except ConnectionRefusedError:
-        return True
-    except OSError, ValueError:
-        return False
-    return True

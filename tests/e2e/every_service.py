@@ -5,6 +5,7 @@ or ``pytest tests/e2e/every_service.py``; 15 minutes.
 """
 
 import json
+import re
 import subprocess
 import sys
 from importlib.metadata import version
@@ -25,6 +26,8 @@ from tests.support.skips import NOT_RUN, needs_real_power_cuts
 pytestmark = needs_real_power_cuts()
 
 NAME = "prefect.example.com"
+AUTHORIZED_KEYS = "/root/.ssh/authorized_keys"
+CLUSTERS = "/etc/etcd-flows/clusters"
 LOGIN = "admin:of-the-server"
 SETTINGS = f"""\
 PREFECT_SERVER_DATABASE_CONNECTION_URL=postgresql+asyncpg://prefect:of-postgres@127.0.0.1:5432/prefect
@@ -175,6 +178,9 @@ def test_server_and_workers_as_services_survive_power_cuts(lab: Lab, etcd_releas
     assert run_state_type(server.host, run) == "PAUSED", query_api(server.host, f"flow_runs/{run}")
     worker.host.power_cut()
     set_up_worker(second, server, member.host)
+    assert f"etcd-flows@{worker.host.name}" in member.host.read(AUTHORIZED_KEYS), "it may only be out of reach"
+    second.run(f"etcd-flows service install prod-a --confirm {worker.host.name}")
+    assert {*re.findall(r"etcd-flows@(\S+)", member.host.read(AUTHORIZED_KEYS))} == {second.host.name}
     approval = json.dumps({"run_input": {"cluster": "prod-a", "reason": "disks lost", "requested_by": "on call"}})
     assert '"ACCEPT"' in query_api(server.host, f"flow_runs/{run}/resume", approval)
     wait_until(
@@ -187,6 +193,10 @@ def test_server_and_workers_as_services_survive_power_cuts(lab: Lab, etcd_releas
     listing = json.loads(second.run_cli("snapshots", "list", "prod-a", "--json"))
     assert listing["snapshots"]
     assert not listing["ignored"], "all workers sign with one key"
+    second.run(f"rm {CLUSTERS}/prod-a.yaml")  # as for cluster files in Git
+    second.run(f"sed 's/prod-a/prod-b/; s/{member.host.address}/{server.host.address}/' prod-a.yaml >prod-b.yaml")
+    second.allow_login(server.host)
+    assert "remove the service's keys" not in second.run("etcd-flows service install prod-b --plan")
     for unit, machine in (("etcd-flows-worker", second), ("prefect-server", server)):
         machine.host.exec(f"systemctl stop {unit}", timeout=150)
         assert machine.host.exec(f"systemctl show {unit} -p Result --value").strip() == "success"

@@ -1,6 +1,7 @@
 """What ``service install`` reads in a cluster file and in a unit, how it edits them, and what it decides."""
 
 import os
+import socket
 import subprocess
 from contextlib import nullcontext
 from pathlib import Path
@@ -8,15 +9,16 @@ from pathlib import Path
 import pytest
 import yaml
 
-from deployments.service import revocation
+from deployments.service import other_machines
 from deployments.service.differences import find_changed_secrets, is_copy_outdated
 from deployments.service.environment import set_variables
 from deployments.service.file_values import ClusterText
-from deployments.service.keys import parse_service_lines, render_addition, render_removal
+from deployments.service.keys import AuthorizedKey, parse_service_lines, render_addition, render_removal
 from deployments.service.layout import find_foreign_link, is_hidden_from_unit
 from deployments.service.logins import Login, LoginFacts
 from deployments.service.origin import Origin
-from deployments.service.revocation import OtherMachine, find_other_machines, select_lost_machines
+from deployments.service.other_machines import OtherMachine, describe_this_machine, find_other_machines
+from deployments.service.revocation import AccessRecord
 from deployments.service.system import Account
 from deployments.service.transfer import Place, copy_missing_files, remove_copied_files
 from deployments.service.unit import SERVE_UNIT, WORKER_UNIT, ServiceUnit, extract_own_settings
@@ -24,8 +26,10 @@ from deployments.service.verification import choose_verifications
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.load import parse_cluster
 from tasks.base.config.values import PathContext
+from tasks.errors import HostUnreachable
 from tasks.machines.hosts.env_file import parse_env_file
 from tests.support.ports import free_port
+from tests.support.ssh.sshd import Sshd
 
 CONTEXT = PathContext(Path("/home/ubuntu/etcd"), {"HOME": "/home/ubuntu", "SITE": "ams"})
 FILE = """\
@@ -201,30 +205,68 @@ def test_an_item_is_appended_to_a_list_of_any_style(keys: str) -> None:
     assert ("'b'  # second" in text) == ("second" in keys)
 
 
+def run_on_authorized_keys(home: Path, content: str, script: str) -> str:
+    file = home / ".ssh/authorized_keys"
+    file.parent.mkdir(exist_ok=True)
+    file.write_text(content)
+    subprocess.run(["sh", "-euc", 2 * script], env={"HOME": str(home), "PATH": os.defpath}, check=True)
+    return file.read_text()
+
+
 def test_only_the_services_keys_are_added_and_removed(tmp_path: Path) -> None:
-    file, personal = tmp_path / ".ssh/authorized_keys", f'from="192.0.2.9" {THIRD_KEY} etcd-flows@by-hand'
-    file.parent.mkdir()
-    file.write_text(personal)
-    environ = {"HOME": str(tmp_path), "SSH_CLIENT": "192.0.2.7 50000 22", "PATH": os.defpath}
-    subprocess.run(["sh", "-euc", 2 * render_addition([OWN_KEY, OTHER_KEY])], env=environ, check=True)
-    lines = parse_service_lines(file.read_text())
-    assert [(line.public, line.address) for line in lines] == [(OWN_KEY, "192.0.2.7"), (OTHER_KEY, "192.0.2.7")]
-    subprocess.run(["sh", "-euc", 2 * render_removal([OWN_KEY, OTHER_KEY])], env=environ, check=True)
-    assert file.read_text() == f"{personal}\n"
-
-
-def test_a_machine_that_may_be_in_use_is_not_taken_for_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(revocation, "_SSH_PORT", free_port())  # a refusal is a sign of life, too
-    cluster = read_cluster()
-    lines = (
-        f"{OWN_KEY} etcd-flows@this from 192.0.2.7",
-        f"{OTHER_KEY} etcd-flows@behind-our-gateway from 192.0.2.7",
-        f"{THIRD_KEY} etcd-flows@running from 127.0.0.1",
-    )
-    facts = [LoginFacts(Login(cluster.hosts[0]), "\n".join(lines), "192.0.2.7")]
-    unknown, running = machines = find_other_machines(facts, cluster, [OWN_KEY])
-    assert machines == [
-        OtherMachine("behind-our-gateway", {OTHER_KEY}, set()),
-        OtherMachine("running", {THIRD_KEY}, {"127.0.0.1"}),
+    personal, host_key = f'from="192.0.2.9" {THIRD_KEY} etcd-flows@by-hand', f"SHA256:{43 * 'a'}"
+    addition = render_addition([OWN_KEY, OTHER_KEY], f" from 192.0.2.7 {host_key}")
+    content = run_on_authorized_keys(tmp_path, personal, addition)
+    assert [(line.public, line.address, line.host_key) for line in parse_service_lines(content)] == [
+        (key, "192.0.2.7", host_key) for key in (OWN_KEY, OTHER_KEY)
     ]
-    assert [select_lost_machines(others) for others in (machines, [running], [unknown])] == [[], [], [unknown]]
+    assert run_on_authorized_keys(tmp_path, content, render_removal([OWN_KEY, OTHER_KEY])) == f"{personal}\n"
+
+
+def test_a_line_on_one_host_removes_no_other_keys_from_the_rest(tmp_path: Path) -> None:
+    others = f"{OTHER_KEY} alice@laptop\n{THIRD_KEY} etcd-flows@ops-2\n"
+    lines = [f"{key} etcd-flows@{name}" for key in (OTHER_KEY, OTHER_KEY[:55], THIRD_KEY) for name in ("ops", "ops.2")]
+    removal = render_removal(line.identity for line in parse_service_lines("\n".join(lines)))
+    assert run_on_authorized_keys(tmp_path, f"{others}{lines[0]} from 192.0.2.7\n{lines[1]}\n", removal) == others
+
+
+def test_a_jump_host_adds_the_address_of_a_machine_but_no_machine() -> None:
+    on_member = f"{OWN_KEY} etcd-flows@this\n{OTHER_KEY} etcd-flows@lost"
+    on_jump_host = f"{OTHER_KEY} etcd-flows@lost from 192.0.2.8\n{THIRD_KEY} etcd-flows@other-team from 192.0.2.9"
+    (machine,) = find_other_machines([on_member], [on_jump_host], [OWN_KEY])
+    assert (machine.name, {line.address for line in machine.lines}) == ("lost", {"", "192.0.2.8"})
+
+
+def explain_loss(address: str, host_key: str) -> str:
+    return OtherMachine("ops", [AuthorizedKey(OTHER_KEY, "ops", address, host_key)]).explain_loss()
+
+
+def test_a_machine_is_lost_if_another_one_has_its_address(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    sshd = Sshd(tmp_path, key_types=("ed25519",)).start()
+    try:
+        monkeypatch.setattr(other_machines, "_SSH_PORT", sshd.port)
+        host_key = subprocess.check_output(["ssh-keygen", "-lf", tmp_path / "host_ed25519"], text=True).split()[1]
+        assert "another host key" in explain_loss(sshd.address, f"SHA256:{43 * 'a'}")
+        assert [explain_loss(sshd.address, key) for key in (host_key, "")] == ["", ""]
+        assert describe_this_machine(sshd.address) == "", "everyone who comes through a tunnel has that address"
+    finally:
+        sshd.stop()
+
+
+def test_a_machine_is_lost_if_it_is_silent_but_not_if_it_refuses(monkeypatch: pytest.MonkeyPatch) -> None:
+    port = free_port()
+    monkeypatch.setattr(other_machines, "_SSH_PORT", port)
+    monkeypatch.setattr(other_machines, "_CONNECT_SECONDS", 0.5)
+    assert [explain_loss(address, f"SHA256:{43 * 'a'}") for address in ("127.0.0.1", "")] == ["", ""]
+    with socket.create_server(("127.0.0.1", port), backlog=0), socket.create_connection(("127.0.0.1", port)):
+        assert "nothing responds" in explain_loss("127.0.0.1", ""), "the kernel drops what does not fit into the queue"
+
+
+def test_a_lost_machines_keys_are_remembered_only_while_a_host_is_down() -> None:
+    record, hosts = AccessRecord(), read_cluster().hosts
+    record.set_hosts("prod-a", hosts)
+    up = [LoginFacts(Login(host)) for host in hosts]
+    down = [up[0], up[1]._replace(error=HostUnreachable("no response"))]
+    assert record.retire_keys("prod-a", [OTHER_KEY], down) == [OTHER_KEY]
+    assert record.retire_keys("prod-b", [], up) == []
+    assert [record.retire_keys("prod-a", [], up) for _ in range(2)] == [[OTHER_KEY], []]

@@ -53,7 +53,8 @@ _plan_option = click.option("--plan", "plan_only", is_flag=True, help="Show the 
     "confirmed",
     multiple=True,
     metavar="NAME",
-    help="The cluster's name, if its handover needs a confirmation. Default: ask on a terminal. Repeatable.",
+    help="The cluster's name, if its handover needs a confirmation (default: ask on a terminal); or that of a lost "
+    "machine, to remove its SSH keys from the hosts. Repeatable.",
 )
 @_plan_option
 def run_service_install(clusters: Sequence[str], *, confirmed: tuple[str, ...], plan_only: bool) -> int:
