@@ -42,11 +42,14 @@ class Site:
     processes: list[tuple[str, str]]
     old_backup: str
 
-    def list_completed_runs(self) -> set[str]:
+    def list_runs(self, state: str, **conditions: object) -> set[str]:
         auth = f"$(cat {HOME}/.local/state/etcd-flows.server/auth)"
         request = f"curl -sf -u {auth} --json @- http://127.0.0.1:4200/api/flow_runs/filter"
-        query = json.dumps({"flow_runs": {"state": {"type": {"any_": ["COMPLETED"]}}}})
+        query = json.dumps({"flow_runs": {"state": {"type": {"any_": [state]}}}, **conditions})
         return {run["id"] for run in json.loads(self.machine.host.exec(request, stdin=query))}
+
+    def list_recorders(self) -> set[str]:
+        return self.list_runs("RUNNING", flows={"name": {"any_": ["continuous-backup"]}})
 
     def wait_for_scheduled_backup(self) -> None:
         before = self.machine.snapshot_ids()
@@ -107,8 +110,8 @@ def site(lab: Lab, etcd_release_dir: Path, tmp_path_factory: pytest.TempPathFact
 
 def test_the_service_is_taken_over_with_its_settings_and_its_history(site: Site) -> None:
     machine, host = site.machine, site.machine.host
-    wait_until("a run has ended", lambda: bool(site.list_completed_runs()), 120, max_interval=2)
-    old_runs = site.list_completed_runs()
+    wait_until("a run has ended", lambda: bool(site.list_runs("COMPLETED")), 120, max_interval=2)
+    old_runs, old_recorders = site.list_runs("COMPLETED"), site.list_recorders()
     machine.run(f"etcd-flows validate {FILE}", checkout=NEW)
     host.exec(f"sed -i 's/^    identity: .*/&\\n    copied_keys: [{RECIPIENT}]/' {FILE}")
 
@@ -122,7 +125,8 @@ def test_the_service_is_taken_over_with_its_settings_and_its_history(site: Site)
     assert host.exec(f"stat -c '%U:%G %a' {FILE}").strip() == "root:etcd-flows 640"
     assert "/opt/etcd-flows-service/" in host.exec(f"ps -o args= -p $(systemctl show {UNIT} -p MainPID --value)")
     assert host.read(f"/etc/systemd/system/{UNIT}.service.d/00-previous-unit.conf").split() == ["[Service]", "Nice=1"]
-    assert old_runs < site.list_completed_runs()
+    assert old_runs < site.list_runs("COMPLETED")
+    wait_until("a recorder of the new release runs", lambda: bool(site.list_recorders() - old_recorders), 60, 1)
     host.exec("mv /opt/etcd-flows /opt/unused")
     assert "nothing was changed" in machine.run_cli("service", "install")
 
