@@ -37,7 +37,7 @@ def check_cluster(cluster: Cluster, options: CheckCluster) -> CheckReport:
     if published is not verdict:
         current_run().has_told_fault = True  # the run fails for those hosts, and that is no incident either
     return CheckReport.from_findings(
-        cluster.name, verdict.findings, verdict.advice, verdict.promises, verdict.minor_findings
+        cluster.name, verdict.findings, verdict.advice, verdict.promises, verdict.minor_findings, verdict.other_errors
     )
 
 

@@ -112,13 +112,15 @@ class CheckReport(FindingsReport):
         advice: Advice,
         promises: Sequence[Promise],
         minor_findings: Iterable[Finding] = (),
+        other_errors: Iterable[Finding] = (),
     ) -> CheckReport:
         """Create the report from the findings, and from the advice on what to do next.
 
         Args:
             minor_findings: Those that add nothing to the advice; they are shown only with the details.
+            other_errors: Those that break no promise; the headline names them.
         """
-        reservation = describe_reservation(promises) if advice.is_healthy else ""
+        reservation = describe_reservation(promises, other_errors) if advice.is_healthy else ""
         return cls(
             cluster=cluster_name,
             findings=tuple(findings),

@@ -80,8 +80,8 @@ def publish_health(verdict: Verdict, repair_step: Wording = "") -> None:
     cluster = evidence.cluster
     errors = [finding for finding in verdict.findings if finding.level == "error"]
     summary: Wording = advice.text
-    if advice.is_healthy and (reservation := describe_reservation(promises)):
-        summary = Message(f"{reservation}: ", next(promise.evidence for promise in promises if not promise.holds))
+    if advice.is_healthy and (causes := [promise.evidence for promise in promises if not promise.holds]):
+        summary = Message(describe_reservation(promises, verdict.other_errors), ": ", causes[0])
     payload = {
         "errors": [Message(f"{error.host or cluster.name}: ", error.text) for error in errors],
         "diagnosis": advice.diagnosis,

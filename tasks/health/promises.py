@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 
+from tasks.base.findings import Finding
 from tasks.base.messages import Message, Wording, join_messages
 from tasks.base.output.promises import (
     CAN_BE_RESTORED,
@@ -35,12 +36,11 @@ _RESERVATIONS: dict[tuple[PromiseName, PromiseState], str] = {
 }
 
 
-def describe_reservation(promises: Iterable[Promise]) -> str:
-    """Return what is said instead of "healthy"; empty if all promises hold."""
-    for promise in promises:
-        if not promise.holds:
-            return _RESERVATIONS.get((promise.name, promise.state), BACKUPS_NEED_ATTENTION)
-    return ""
+def describe_reservation(promises: Iterable[Promise], other_errors: Iterable[Finding] = ()) -> Wording:
+    """Return what is said instead of "healthy"; empty if all promises hold, and no error lies outside them."""
+    failed = [(promise.name, promise.state) for promise in promises if not promise.holds]
+    parts = [_RESERVATIONS.get(key, BACKUPS_NEED_ATTENTION) for key in failed[:1]]
+    return join_messages("; ", [*(error.summary for error in other_errors), *parts])
 
 
 def judge_member_promises(observation: Observation, results: Sequence[CheckResult]) -> tuple[Promise, ...]:

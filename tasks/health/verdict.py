@@ -48,6 +48,12 @@ class Verdict:
         """All other results."""
         return [result for result in self.results if "stores" not in result.check.selections]
 
+    @property
+    def other_errors(self) -> list[Finding]:
+        """The first error of each check that no promise speaks for, such as that of an open cluster."""
+        results = (result for result in self.member_results if not result.check.promises)
+        return [error for result in results for error in result.select("error")[:1]]
+
     @cached_property
     def store_promises(self) -> tuple[Promise, ...]:
         """The last two promises, as far as the stores show them."""
@@ -80,7 +86,8 @@ class Verdict:
         if not self.advice.is_healthy:
             return "degraded" if self.observation.views else "unknown"
         health = summarize_promises(promises)
-        return "degraded" if health == "healthy" and any(result.select("error") for result in results) else health
+        has_error = self.other_errors or (health == "healthy" and any(result.select("error") for result in results))
+        return "degraded" if has_error and health != "unknown" else health
 
     def list_news(self, results: Iterable[CheckResult]) -> list[tuple[AnyCheck, Finding]]:
         """Return the problems that the diagnosis can't be about, each with its check: for a summary, or a message."""
