@@ -25,8 +25,11 @@ PLAIN_DATA = "none"
 RESTART_HOOKS = ("maintenance.before_restart", "maintenance.after_restart")
 #: The sections that say which settings and users the members get, and how they are restarted.
 MEMBER_SECTIONS = ("hosts", "etcd", "pki", "clients", "monitoring", *RESTART_HOOKS)
-#: No store gets these: ``etcd.extra`` may have secrets, and new hosts have no monitoring that a file could revert.
-_HOST_SECTIONS = ("etcd.extra", "monitoring")
+#: A secret may have been typed into these, and even a short digest lets its reader test guesses. So each has items
+#: that a store may get: one says that it is set, and one for each signer has a digest that needs its private key.
+FREE_TEXT = re.compile(r"restore\..*\]\.command|maintenance\.\w+_restart|receivers\[.*\]\.\w+\.url")
+#: No store gets these: they may have secrets, and new hosts have no monitoring that a file could revert.
+HOST_SETTINGS = re.compile(rf"(etcd\.extra|monitoring)([.\[].*)?|{FREE_TEXT.pattern}")
 
 #: No confirmation could replace a value of this generation, so its setting is no longer compared.
 _LAST_GENERATION = 10**18 - 1
@@ -75,6 +78,7 @@ class FileSettings:
         signer: The public key with which its machine signs; empty if it has none.
         location: ``MACHINE:PATH``; empty if it is in no file.
         members: The names in etcd's member list; empty if that is unknown.
+        other_locations: Where this machine has a different file with the same ``copy_id``, which is another copy.
     """
 
     digests: Mapping[str, str]
@@ -84,6 +88,7 @@ class FileSettings:
     signer: str = ""
     location: str = ""
     members: frozenset[str] = frozenset()
+    other_locations: frozenset[str] = frozenset()
 
     def get(self, name: str) -> str:
         """Return the digest of a setting."""
@@ -94,11 +99,17 @@ class FileSettings:
         parents = (name[: match.start()] for match in re.finditer(r"\.", name))
         if any(self.get(parent) not in (UNSET, PRESENT) for parent in parents):
             return False
+        if FREE_TEXT.fullmatch(text := name.rpartition("#")[0]) and name not in (name_item(text, ""), *self.digests):
+            return False
         entries = (name[: match.start() + 1] for match in re.finditer(r"\]\.", name))
         if _HOST_ENTRY.fullmatch(name):  # only the member list shows whether a host has left, or is missing
             return name in self.digests or not self.member_entries.isdisjoint(self.digests)
         is_unknown = is_in_sections(name, (_COPIES, _USES, *self.unknown_sections))
         return not is_unknown and all(entry in self.digests for entry in entries)
+
+    def continues(self, used: UsedCopy) -> bool:
+        """Whether it is that copy, maybe in another place."""
+        return used.copy_id == self.copy_id and used.location not in self.other_locations
 
     @property
     def member_entries(self) -> set[str]:
@@ -118,7 +129,9 @@ class SettingHistory:
 
     def list_lines_for_stores(self) -> tuple[str, ...]:
         """Return the lines that a manifest gets; whoever can read the store can read them."""
-        names = (name for name in self.generations if not is_in_sections(name, _HOST_SECTIONS))
+        # Each backup would claim their last edit again, and so contradict the copies on other machines.
+        omitted = set(filter(HOST_SETTINGS.fullmatch, self.generations))
+        names = self.generations.keys() - omitted - {name_item(_COPIES, name) for name in omitted}
         return tuple(sorted(_format_lines({name: self.generations[name] for name in names})))
 
     @cached_property
@@ -161,9 +174,8 @@ class SettingHistory:
             generations.setdefault(name, {})[digest] = min(self._get_generation(name) + 1, _LAST_GENERATION)
             if digest != PRESENT:  # otherwise, there is no third value
                 generations[name_item(_COPIES, name)] = {PRESENT: edit}
-        copies = {used.copy_id: used for used in self.list_copies()[-_MAX_COPIES:]}
-        copies |= {copy.copy_id: UsedCopy(edit, copy.copy_id, copy.location)} if copy else {}
-        for used in copies.values():
+        copies = [used for used in self.list_copies()[-_MAX_COPIES:] if not (copy and copy.continues(used))]
+        for used in [*copies, UsedCopy(edit, copy.copy_id, copy.location)] if copy else copies:
             name = name_entry(name_entry(_COPIES, used.copy_id), used.location)
             generations[name if len(name) <= _MAX_NAME_CHARS else f"{name.rpartition('[')[0]}[]"] = {PRESENT: used.edit}
         lines = frozenset(_format_lines(generations))
@@ -176,7 +188,7 @@ class SettingHistory:
 
     def get_known_edit(self, file: FileSettings) -> int:
         """Return the number of the last edit that a copy is known to have had; 0 if it was never used."""
-        return max((copy.edit for copy in self.list_copies() if copy.copy_id == file.copy_id), default=0)
+        return max((copy.edit for copy in self.list_copies() if file.continues(copy)), default=0)
 
     def get_last_edit(self, name: str) -> int:
         """Return the number of the edit that has given a setting its value; 0 if there was none."""

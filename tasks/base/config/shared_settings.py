@@ -1,8 +1,7 @@
 """The settings that all copies of a cluster file have to agree on, each as a name and a digest of its value. Pure.
 
 A setting that has its default is left out. An entry of a section is named like ``clients[app]``, and each item of a
-list is a setting of its own, ``clients[app].prefixes#DIGEST``. The digest of a value has only 16 bits, and a text
-with a variable has none.
+list is a setting of its own, ``clients[app].prefixes#DIGEST``. A text with a variable has no digest.
 """
 
 import hashlib

@@ -4,6 +4,8 @@ The signed manifest of each snapshot has the whole history of the settings, so t
 loses nothing of it. The comparison itself is in :mod:`tasks.base.config.setting_history`.
 """
 
+import filecmp
+import os
 import re
 import shlex
 import socket
@@ -11,12 +13,15 @@ from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import NamedTuple
 
 from tasks.base.config.backup_age import is_future_dated
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.setting_history import (
     ENCRYPTION,
+    FREE_TEXT,
+    HOST_SETTINGS,
     MEMBER_SECTIONS,
     PLAIN_DATA,
     RECIPIENTS,
@@ -28,8 +33,9 @@ from tasks.base.config.setting_history import (
     compare_with_history,
     is_in_sections,
 )
-from tasks.base.config.shared_settings import compute_digest, name_item
+from tasks.base.config.shared_settings import PRESENT, compute_digest, name_item
 from tasks.base.copy_id import parse_snapshot_id_time
+from tasks.base.local.service_account import SECRETS_FILE
 from tasks.base.messages import Command, Message
 from tasks.base.overrides import Override
 from tasks.data.snapshots.catalog import Catalog, read_catalog
@@ -65,7 +71,24 @@ def judge_cluster_file(cluster: Cluster, *histories: SettingHistory, members: It
     for other_history in histories:
         history |= other_history
     file = replace(_read_file_settings(cluster), members=frozenset(members) or cluster.file_status.file.members)
-    return compare_with_history(file, history)
+    locations = {used.location for used in history.list_copies() if used.copy_id == file.copy_id} - {file.location}
+    other_locations = frozenset(location for location in locations if _has_other_file(location, cluster.source))
+    return compare_with_history(replace(file, other_locations=other_locations), history)
+
+
+def _has_other_file(location: str, source: Path | None) -> bool:
+    """Whether this machine still has a file there, and a different one. Otherwise, that copy has moved to ``source``.
+
+    The service's file succeeds the one that was handed over, and a checkout in a CI job those of earlier jobs.
+    """
+    machine, _, path = location.partition(":")
+    if source is None or machine != socket.gethostname() or os.environ.get("CI", "").lower() in ("true", "1"):
+        return False
+    if any(file.is_relative_to(SECRETS_FILE.parent) for file in (source, Path(path))):
+        return False
+    with suppress(OSError, ValueError):
+        return not filecmp.cmp(path, source, shallow=False)
+    return False
 
 
 def judge_by_catalogs(cluster: Cluster, catalogs: Collection[Catalog]) -> FileStatus:
@@ -77,7 +100,7 @@ def judge_by_catalogs(cluster: Cluster, catalogs: Collection[Catalog]) -> FileSt
 
 
 def _read_file_settings(cluster: Cluster) -> FileSettings:
-    digests, unknown_sections, signer = dict(cluster.shared_settings), list[str](), ""
+    digests, unknown_sections, key = dict(cluster.shared_settings), list[str](), None
     if cluster.is_externally_managed:
         unknown_sections += ["etcd", "pki", "clients"]
     if not cluster.hosts:
@@ -87,8 +110,13 @@ def _read_file_settings(cluster: Cluster) -> FileSettings:
     except EtcdFlowsError:  # they follow from an identity that this machine lacks
         unknown_sections.append(ENCRYPTION)
     with suppress(EtcdFlowsError):
-        signer = format_public_key(key) if (key := load_signing_key(cluster)) else ""
-    # Without the directory: the service gets the file and the signing key, but keeps them elsewhere.
+        key = load_signing_key(cluster)
+    signer = format_public_key(key) if key else ""
+    for name in filter(FREE_TEXT.fullmatch, cluster.shared_settings):
+        digests[name_item(name, "")] = PRESENT
+        if key:  # Ed25519 signs the same text in the same way
+            signature = key.private.sign(f"etcd-flows setting {name}={digests[name]}".encode())
+            digests[name_item(name, signer)] = compute_digest(signature.hex())[:4]
     copy_id = compute_digest(f"{signer} {cluster.source.name if cluster.source else ''}")
     location = f"{socket.gethostname()}:{cluster.source.absolute()}" if cluster.source else ""
     return FileSettings(digests, copy_id, tuple(unknown_sections), cluster.settings_with_defaults, signer, location)
@@ -157,8 +185,10 @@ def advise_on_outdated_file(cluster: Cluster, status: FileStatus, catalogs: Sequ
     else:
         way = Message(_advise_on_other_copy(status))
     confirmation = Command("bootstrap-cluster", "--confirm", cluster.name, cluster=cluster)
-    is_about_members = status.is_outdated_in(*MEMBER_SECTIONS) and cluster.supports("setup")
-    if cluster.snapshots.stores and (not is_about_members or status.is_outdated_in(ENCRYPTION)):
+    is_about_hosts = status.is_outdated_in(*MEMBER_SECTIONS) or any(map(HOST_SETTINGS.fullmatch, status.outdated))
+    if cluster.snapshots.stores and (
+        not (is_about_hosts and cluster.supports("setup")) or status.is_outdated_in(ENCRYPTION)
+    ):
         words = ["--accept", Override.EARLIER_SETTINGS]
         if any(is_in_sections(name, [RECIPIENTS]) for name in status.outdated & status.file.digests.keys()):
             words += ["--accept", Override.RETIRED_KEY]
