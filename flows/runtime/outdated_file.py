@@ -4,7 +4,7 @@ from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 
-from tasks.base.config.setting_history import ENCRYPTION, FileStatus
+from tasks.base.config.setting_history import ENCRYPTION, UNSET, FileStatus
 from tasks.base.config.shared_settings import name_entry
 from tasks.base.messages import Message
 from tasks.base.output.progress import emit
@@ -12,26 +12,27 @@ from tasks.data.cluster.inspect import inspect_members
 from tasks.data.cluster.outdated_file import warn_if_outdated
 from tasks.data.cluster.present_settings import keep_present_settings
 from tasks.data.cluster.state import ClusterState
-from tasks.machines.hosts.history_file import get_host_history, list_host_histories, write_host_history
+from tasks.machines.hosts.history_file import get_host_history, merge_host_histories, write_host_history
 from tasks.machines.parallel import in_thread, run_on_hosts
 
 
 def keep_current_settings(state: ClusterState, joining_name: str = "") -> ClusterState:
     """For restores and repairs, which are never refused: the hosts keep what they have of the outdated settings.
 
-    A host that has left the cluster is omitted, unless it is to join it. Only hosts can show that: new ones may have
-    the names of earlier ones.
+    A host that has left the cluster is omitted, unless it is to join it. Only hosts and members can show that: new
+    hosts may have the names of earlier ones, and a store's record must not keep a restore away from the newest data.
     """
     cluster = state.cluster
     warn_if_outdated(cluster)
     cluster = keep_present_settings(cluster, state.facts)
-    ended = cluster.file_status.earlier - {name_entry("hosts", joining_name)}
+    status, on_hosts = cluster.file_status, merge_host_histories(cluster, state.facts)
+    candidates = (status.earlier & on_hosts.generations.keys()) - {name_entry("hosts", joining_name)}
+    ended = {name for name in candidates if status.file.members or on_hosts.get_current(name) == {UNSET}}
     names = [host.name for host in cluster.hosts if name_entry("hosts", host.name) not in ended]
-    cluster_without_ended = cluster.with_only_hosts(names)
-    if len(names) == len(cluster.hosts) or not list_host_histories(cluster_without_ended, state.facts):
+    if len(names) == len(cluster.hosts):
         return replace(state, cluster=cluster)
     return inspect_members(
-        cluster_without_ended,
+        cluster.with_only_hosts(names),
         {name: facts for name, facts in state.facts.items() if name in names},
         {name: error for name, error in state.host_errors.items() if name in names},
         lost_hosts=[name for name in state.lost_hosts if name in names],

@@ -117,11 +117,37 @@ def test_declared_clients_get_their_access_and_keep_it_in_a_restore(
         members.etcdctl(NAMES[0], "auth disable")
         ((text, level),) = list_user_problems(members).items()
         assert ("authentication is off" in text, level) == (True, "error")
+        assert text in members.run("check-cluster", code=1)["headline"]
 
         members.environ["APP_PASSWORD"] = "second secret"
         members.run("disaster-restore", "--snapshot", open_snapshot, *CONFIRM)
         assert [find_access(members, "app", key, "app") for key in ("/app/a", "/registry/a")] == ["rw", ""]
         assert not members.run("bootstrap-cluster")["applied"]
+
+
+@pytest.mark.extended  # tests/unit/restore/test_declared_users.py has the rules
+def test_a_removed_login_and_a_removed_client_stay_removed_in_restores_without_the_current_clients(
+    etcd_release_dir: Path,
+) -> None:
+    login, clients = "client_login: {user: old, password: env:PW}\n", "clients: {guest: {admin: true}}\n"
+    with run_loopback_cluster(etcd_release_dir, DEFAULT_ETCD_VERSION, {"PW": "pw"}, login + clients) as members:
+        earlier_text = members.file.read_text()
+        restore = ("disaster-restore", "--snapshot", members.run("snapshot-backup")["snapshot"], "--again", *CONFIRM)
+        members.file.write_text(earlier_text.replace(login + clients, "clients: {}\n"))
+        members.run("bootstrap-cluster", *CONFIRM)
+        users = members.etcdctl(NAMES[0], "user list").split()
+        assert {"old", "guest"}.isdisjoint(users)
+
+        edit_file(members, "clients: {}\n", "")
+        members.run("bootstrap-cluster", *CONFIRM)
+        assert "guest was removed, and stays so" in members.run(*restore)["plan"]["notes"]
+        assert members.etcdctl(NAMES[0], "user list").split() == users
+
+        members.file.write_text(earlier_text)
+        for name in NAMES:
+            demo.kill_processes_under(members.root / name)
+        assert any("client_login is outdated" in note for note in members.run(*restore)["plan"]["notes"])
+        assert members.etcdctl(NAMES[0], "user list").split() == users
 
 
 @pytest.mark.extended  # the same requests as above, with the oldest etcd

@@ -8,6 +8,7 @@ import pytest
 from tasks.base.config.hosts import ClientCertificate
 from tasks.base.config.load import ClusterFileError
 from tasks.data.clients.declared_users import CREATED_ROLE, UserChanges, diff_users
+from tasks.data.clients.user_steps import list_lockouts
 from tasks.machines.etcd.users import AuthSetup, list_auth_requests
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text
 from tests.support.etcd.pki import write_certificates
@@ -77,6 +78,17 @@ def test_a_removed_user_is_recognized_when_it_is_created_again() -> None:
     changes = diff("", by_hand)
     assert (changes.ended_users, changes.foreign_users, changes.takes_access_from("a")) == (["a"], ["b"], True)
     assert diff("a: {admin: true}", by_hand).ended_users == []
+
+
+@pytest.mark.parametrize("is_enabled", [True, False])
+def test_a_removed_login_returns_only_with_a_confirmation(is_enabled: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PASSWORD", "pw")
+    cluster = load_cluster_text(f"{MINIMAL}clients: {{}}\nclient_login: {{user: old, password: 'env:PASSWORD'}}")
+    first = diff_users(cluster, {}, diff("", AuthSetup()).target, lambda *_: "none")
+    assert list_lockouts(cluster, first) == []
+    setup = replace(diff("", first.target).target, is_enabled=is_enabled)
+    step, *_ = list_lockouts(cluster, diff_users(cluster, {}, setup, lambda *_: "none"))
+    assert step.summary == "create the user old: all permissions, although it was REMOVED"
 
 
 def test_a_password_that_is_not_text_counts_as_unreadable(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,7 +1,7 @@
 """The clients that a restore gives access if the cluster file's ``clients`` are outdated. Pure.
 
 What the file and the history disagree on is granted only if the cluster's users have it, so the history supplies
-nothing. Without the hosts' part, the history may be older than the file; then the file has to have it, too.
+nothing. A store's part may be older than the file, or forged; so the file or the hosts' part has to have it, too.
 """
 
 from collections.abc import Mapping
@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from tasks.base.config.clients import ClientSettings
 from tasks.base.config.cluster import Cluster
-from tasks.base.config.setting_history import UNSET
+from tasks.base.config.setting_history import UNSET, SettingHistory
 from tasks.base.config.shared_settings import name_entry, name_item
 
 _NO_CLIENT = ClientSettings.model_construct(read_only=True)
@@ -23,26 +23,26 @@ class CurrentClients(NamedTuple):
 
 
 def select_current_clients(
-    cluster: Cluster, stored: Mapping[str, ClientSettings], *, is_history_complete: bool
+    cluster: Cluster, stored: Mapping[str, ClientSettings], on_hosts: SettingHistory
 ) -> CurrentClients:
     """Return ``clients`` without the access that has been ended, and with that which only the current file has.
 
     Args:
         stored: The clients among the newest known users.
-        is_history_complete: Whether a host has its history, in which each change of the users is recorded first, and
-            no later users than those of ``stored`` are known to exist.
+        on_hosts: The hosts' history, in which each change of the users is recorded first; empty if later users than
+            those of ``stored`` are known to exist.
     """
     status, declared = cluster.file_status, cluster.clients or {}
     is_dropped = cluster.clients is not None and "clients" in status.outdated
-    if is_dropped and is_history_complete:
+    if is_dropped and "clients" in on_hosts.generations and on_hosts.get_current("clients") == {UNSET}:
         return CurrentClients(None, set())
-    needs_file = cluster.clients is not None and not is_history_complete
 
     def grants(entry: str, name: str, *, in_file: bool, in_data: bool, is_limit: bool = False) -> bool:
         if status.outdated.isdisjoint({entry, name}):
             return in_file
         in_history = (status.history.get_current(name) == {UNSET}) == is_limit
-        return in_data and (in_history or is_dropped) and (in_file or not needs_file)
+        is_on_hosts = entry in on_hosts.generations and (on_hosts.get_current(name) == {UNSET}) == is_limit
+        return in_data and (in_history or is_dropped) and (in_file or is_on_hosts or cluster.clients is None)
 
     clients, kept_passwords = dict[str, ClientSettings](), set[str]()
     for name in {**declared, **stored}:

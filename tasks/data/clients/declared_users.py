@@ -27,10 +27,11 @@ from tasks.machines.pki.certificates import certificate_common_name, parse_pem_c
 from tasks.machines.pki.client import read_client_cert_name
 from tasks.machines.pki.renewal import host_cert_path
 
+ROLE_PREFIX = "etcd-flows/"
 CREATED_ROLE = "etcd-flows/created"
-#: No user has this role. The keys of its permissions are salted hashes of the passwords that clients have got.
+#: No user has this role. The keys of its permissions are salted hashes of the passwords that users have got.
 PASSWORDS_ROLE = "etcd-flows/used-passwords"
-#: Among these, stands for a replaced password that was set by hand, or by release 0.3.0.
+#: Among these, stands for the passwords that a user may have got by hand, or from release 0.3.0.
 UNKNOWN_RECORD = "unknown"
 _CLIENT_ROLE_PREFIX = "etcd-flows/client/"
 _REMOVED_ROLE_PREFIX = "etcd-flows/removed/"
@@ -163,7 +164,7 @@ class UserChanges:
     Args:
         wrong_passwords: The existing users whose password has to change, and what they have now.
         denied_admins: The declared users that don't get the role root: see :func:`list_server_names`.
-        earlier_passwords: The clients whose password would change to one that they have had before.
+        earlier_passwords: The users whose password would change to one that they have had before.
     """
 
     declared: Mapping[str, DeclaredUser]
@@ -195,6 +196,12 @@ class UserChanges:
     def ended_users(self) -> list[str]:
         """The users that have access through an entry or a host that is no longer in the cluster file."""
         return [name for name in self.changed_users if name not in self.declared]
+
+    @property
+    def returning_admins(self) -> list[str]:
+        """The removed users of ``client_login`` or ``client_certificate`` that are created again."""
+        names = (name for name, user in self.declared.items() if not (user.client or name.endswith(ETCDCTL_CN_SUFFIX)))
+        return [name for name in names if was_removed(self.current, name)]
 
     @property
     def is_empty(self) -> bool:
@@ -240,6 +247,7 @@ def diff_users(
     current: AuthSetup,
     match_password: Callable[[str, Secret | None], PasswordMatch],
     read_newest_users: Callable[[], Mapping[str, frozenset[str]]] = dict,
+    kept_admins: Collection[str] = (),
 ) -> UserChanges:
     """Compare users and roles with the cluster file. A password that can't be read is not compared.
 
@@ -247,8 +255,9 @@ def diff_users(
         match_password: Compares the password of an existing user with one; with None, it only says if there is one.
         read_newest_users: For a restore, returns the roles of the users that the cluster had last. An API server may
             have a copy of a lost host's certificate, whose name the file does not show; it keeps access that it had.
+        kept_admins: For a restore, the users with which the current file may log in, if this one is outdated.
     """
-    declared = declare_users(cluster, facts)
+    declared = dict.fromkeys(kept_admins, _OWN_USER) | declare_users(cluster, facts)
     denied_admins = sorted(
         name
         for name in declared.keys() & list_server_names(cluster, facts)
@@ -278,15 +287,13 @@ def diff_users(
                 wrong_passwords[name] = match
     target, earlier_passwords = AuthSetup(True, users, roles), set[str]()
     if wrong_passwords or target != current:  # the record alone is no reason for a change
-        records = {
-            name: hash_used_password(cluster, name, value)
-            for name, value in passwords.values.items()
-            if declared[name].client
-        }
+        records = {name: hash_used_password(cluster, name, value) for name, value in passwords.values.items()}
         replaced_names = {name for name in records if current.is_enabled and wrong_passwords.get(name) == "other"}
         earlier_passwords = {name for name in replaced_names if records[name] in list_password_records(current, name)}
-        unrecorded = [(name, UNKNOWN_RECORD) for name in replaced_names if not list_password_records(current, name)]
-        target = _add_password_records(target, [*records.items(), *unrecorded])
+        unrecorded = (
+            name for name in records.keys() & current.users.keys() if not list_password_records(current, name)
+        )
+        target = _add_password_records(target, [*records.items(), *((name, UNKNOWN_RECORD) for name in unrecorded)])
     return UserChanges(declared, passwords, current, target, wrong_passwords, denied_admins, earlier_passwords)
 
 

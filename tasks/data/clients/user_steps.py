@@ -26,11 +26,10 @@ def list_user_steps(cluster: Cluster, changes: UserChanges) -> Iterator[Step]:
 
 
 def list_lockouts(cluster: Cluster, changes: UserChanges) -> list[Step]:
-    """Return the steps after which a client that works now may be refused."""
-    if changes.enables_auth:
-        return [ENABLE_STEP]
-    names = filter(changes.takes_access_from, changes.changed_users)
-    return [describe_user_change(cluster, changes, name) for name in names]
+    """Return the steps after which a client that works now may be refused, or a removed administrator is back."""
+    names = (*changes.returning_admins, *filter(changes.takes_access_from, changes.changed_users))
+    steps = [describe_user_change(cluster, changes, name) for name in names]
+    return [*steps, ENABLE_STEP] if changes.enables_auth else steps
 
 
 def describe_user_change(cluster: Cluster, changes: UserChanges, name: str) -> Step:
@@ -45,6 +44,8 @@ def describe_user_change(cluster: Cluster, changes: UserChanges, name: str) -> S
         access = f"{'read' if client.read_only else 'read and write'} {', '.join(client.prefixes)}"
     if name in changes.earlier_passwords:
         login, why = ", an EARLIER password again", "its secret on this machine may be outdated"
+    elif name in changes.returning_admins:
+        login, why = ", although it was REMOVED", "this cluster file may be outdated"
     elif name in changes.wrong_passwords:
         login, why = ", a new password" if user.read_password else ", no password", why and "its old password ends"
     else:

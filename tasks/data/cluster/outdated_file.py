@@ -14,7 +14,7 @@ from tasks.data.cluster.present_settings import list_replaced_settings
 from tasks.data.cluster.state import ClusterState
 from tasks.data.snapshots import Repository, advise_on_outdated_file, judge_cluster_file
 from tasks.errors import EtcdFlowsError, Refused
-from tasks.machines.hosts.history_file import list_host_histories
+from tasks.machines.hosts.history_file import merge_host_histories
 
 #: Seconds for which a store may delay a flow that does not need it.
 _STORE_PATIENCE_SECONDS = 5.0
@@ -41,7 +41,7 @@ def check_file_once(state: ClusterState) -> ClusterState:
 def judge_state(state: ClusterState, store_histories: Iterable[SettingHistory]) -> FileStatus:
     """Compare the cluster file with the stores' histories, the hosts' histories, and the member list."""
     cluster, members = state.cluster, state.quorum.members if state.quorum else state.member_list
-    histories = (*store_histories, *list_host_histories(cluster, state.facts))
+    histories = (*store_histories, merge_host_histories(cluster, state.facts))
     status = judge_cluster_file(cluster, *histories, members=(member.name for member in members))
     return replace(status, earlier=status.earlier.union(list_replaced_settings(cluster, state.facts)))
 

@@ -21,10 +21,10 @@ def get_host_history(host: Host, facts: HostFacts) -> SettingHistory:
     return _parse_history(facts.file(history_file_path(host)).text)
 
 
-def list_host_histories(cluster: Cluster, facts: Mapping[str, HostFacts]) -> list[SettingHistory]:
-    """Return the histories of those hosts that have one. Pure."""
+def merge_host_histories(cluster: Cluster, facts: Mapping[str, HostFacts]) -> SettingHistory:
+    """Return what the hosts have recorded. Unlike a store's history, nobody can write that after leaving. Pure."""
     histories = (get_host_history(host, facts[host.name]) for host in cluster.with_only_hosts(facts).hosts)
-    return [history for history in histories if history.generations]
+    return SettingHistory(frozenset(line for history in histories for line in history.lines))
 
 
 def _parse_history(text: str) -> SettingHistory:

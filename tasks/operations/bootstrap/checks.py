@@ -168,7 +168,7 @@ def list_risks(state: ClusterState, plan: Plan, users: UserPlan, *, is_confirmed
     if users.lockouts:
         steps = "; ".join(step.summary for step in users.lockouts)
         remedy = Message("see who is affected (", Options("--plan"), "), then run again with ", confirm)
-        risks.append(Refused(f"clients may lose access: this run would {steps}", remedy=remedy))
+        risks.append(Refused(f"access may end or return: this run would {steps}", remedy=remedy))
     return risks
 
 

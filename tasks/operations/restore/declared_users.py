@@ -2,7 +2,8 @@
 
 So the members never serve with the access rules of an older snapshot, or without any. What the file leaves open, such
 as a password that can't be read here, or was replaced, is taken from the cluster's newest known users, never from older
-data. Users that were made by hand are the snapshot's.
+data. Without that section, our users keep only the access that they still had. Users that were made by hand are the
+snapshot's.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
@@ -10,7 +11,6 @@ from dataclasses import replace
 from functools import cache, partial
 from typing import NamedTuple
 
-from tasks.base.config.clients import ClientSettings
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.secrets import Secret
 from tasks.base.config.setting_history import UNSET
@@ -18,12 +18,13 @@ from tasks.base.config.shared_settings import name_entry
 from tasks.base.messages import Command, Message, Wording
 from tasks.data.clients.current_clients import select_current_clients
 from tasks.data.clients.declared_users import (
+    CREATED_ROLE,
     PASSWORDS_ROLE,
+    ROLE_PREFIX,
     UNKNOWN_RECORD,
     UserChanges,
     declare_users,
     diff_users,
-    hash_used_password,
     list_password_records,
     list_stored_clients,
     read_passwords,
@@ -36,16 +37,16 @@ from tasks.data.copies import RestoreSource
 from tasks.data.snapshots import judge_by_catalogs
 from tasks.data.snapshots.database import DatabaseReader, StoredUsers, encode_auth_buckets
 from tasks.machines.etcd.users import AuthSetup, PasswordMatch
-from tasks.machines.hosts.history_file import list_host_histories
+from tasks.machines.hosts.history_file import merge_host_histories
 from tasks.operations.restore.auth import PreviousAuth
-from tasks.operations.restore.login import hash_password, matches_hash
+from tasks.operations.restore.login import hash_password, matches_hash, select_logins, was_password_used
 from tasks.operations.restore.previous_auth import read_previous_users
 
 
 class RestoredUsers(NamedTuple):
-    """The clients that get access, the new content of the buckets with users and roles, and the notes for the plan."""
+    """The cluster with the clients and the login that count, the new buckets with users and roles, and the notes."""
 
-    clients: Mapping[str, ClientSettings] | None
+    cluster: Cluster
     buckets: Mapping[bytes, list[tuple[bytes, bytes]]]
     notes: tuple[Wording, ...]
 
@@ -53,37 +54,47 @@ class RestoredUsers(NamedTuple):
 def plan_restored_users(
     state: ClusterState, source: RestoreSource, previous_auth: PreviousAuth | None
 ) -> RestoredUsers:
-    """Compare the data with ``clients``; without that section, or without a difference, no bucket is replaced."""
+    """Compare the data with ``clients`` and the newest known users; without a difference, no bucket is replaced."""
     cluster, owner = state.cluster, source.others.owner
     if owner and owner.name == cluster.name:  # at first, the run has read only a few manifests, and waited only briefly
         cluster = replace(cluster, file_status=judge_by_catalogs(cluster, source.others.catalogs))
     is_outdated = cluster.file_status.is_outdated_in("clients")
-    if cluster.clients is None and not is_outdated:
-        return RestoredUsers(None, {}, ())
+    if cluster.is_externally_managed or not (
+        cluster.clients is not None or is_outdated or source.contents.auth_enabled
+    ):
+        return RestoredUsers(cluster, {}, ())
     with DatabaseReader.open(source.database.path) as reader:
         stored = reader.read_users()
     read_previous = cache(partial(read_previous_users, state, source, previous_auth))
-    clients, kept_names, notes = cluster.clients, set[str](), list[Wording]()
-    if is_outdated:
+    is_live = previous_auth is not None and previous_auth.place in ("member", "directory")
+    cluster, kept_admins, notes = select_logins(cluster, stored, read_previous, is_live=is_live)
+
+    clients, kept_names = cluster.clients, set[str]()
+    if is_outdated and (clients is not None or CREATED_ROLE in (read_previous() or stored).setup.roles):
         known_clients = list_stored_clients((read_previous() or stored).setup)
-        is_complete = bool(read_previous() and list_host_histories(cluster, state.facts))
-        clients, kept_names = select_current_clients(cluster, known_clients, is_history_complete=is_complete)
-        if clients is None:
-            return RestoredUsers(None, {}, ())
-        notes += _describe_omitted_clients(cluster, known_clients.keys() - clients.keys())
-    removed_names = [name for name in clients or () if was_removed((read_previous() or stored).setup, name)]
+        on_hosts = merge_host_histories(cluster, state.facts if read_previous() else {})
+        clients, kept_names = select_current_clients(cluster, known_clients, on_hosts)
+        notes += _describe_omitted_clients(cluster, () if clients is None else known_clients.keys() - clients.keys())
+    if clients is None:
+        users = RestoredUsers(replace(cluster, clients=None), {}, tuple(notes))
+        return _omit_ended_access(users, state, stored, read_previous, kept_admins)
+
+    removed_names = [name for name in clients if was_removed((read_previous() or stored).setup, name)]
     notes += (
         Message(f"{name} was removed, and stays so. To add it again, run: ", Command("bootstrap-cluster"))
         for name in removed_names
     )
-    clients = {name: client for name, client in (clients or {}).items() if name not in removed_names}
-    cluster = replace(cluster, clients=clients)
+    cluster = replace(cluster, clients={name: client for name, client in clients.items() if name not in removed_names})
     # By user, why it gets the newest known password instead of its secret.
     reasons: dict[str, Wording] = dict.fromkeys(
-        kept_names & clients.keys(), "only the current cluster file has its secret"
+        (kept_names - {*removed_names}) | kept_admins, "only the current cluster file has its secret"
     )
-    is_live = previous_auth is not None and previous_auth.place in ("member", "directory")
-    reasons |= _find_replaced_passwords(cluster, stored, read_previous, is_live=is_live)
+    earlier_names, doubtful_names = _find_replaced_passwords(cluster, stored, read_previous)
+    reasons |= dict.fromkeys(earlier_names, "its secret has an earlier one: update that secret")
+    doubt = Message(
+        "its secret may have an earlier one; if it has the newest, run afterwards: ", Command("bootstrap-cluster")
+    )
+    reasons |= dict.fromkeys(doubtful_names, doubt)
 
     def match_password(user: str, password: Secret | None) -> PasswordMatch:
         if user in reasons:
@@ -98,12 +109,17 @@ def plan_restored_users(
         stored.setup,
         match_password,
         lambda: previous.setup.users if (previous := read_previous()) else {},
+        kept_admins,
     )
     reasons |= {
         name: Message(error.message, ". To set it after the restore, run: ", Command("bootstrap-cluster"))
         for name, error in changes.passwords.errors.items()
     }
     previous = read_previous() if reasons or changes.passwords.values else None
+    if previous and not is_live:  # either password may have replaced the other
+        previous = previous._replace(
+            hashes={n: value for n, value in previous.hashes.items() if n not in doubtful_names}
+        )
     target, hashes = _add_passwords(source, stored, previous, changes, reasons.keys())
 
     notes += (*_list_changes(cluster, changes), *list_user_notes(changes))
@@ -111,9 +127,7 @@ def plan_restored_users(
     if previous_auth and not previous_auth.status.is_enabled:  # until now, every certificate had access
         certificates = read_issued_certificates(cluster, source.others.unread_stores)
         notes += describe_locked_out_certificates(cluster, changes, certificates)
-    is_unchanged = (target, hashes) == (stored.setup, stored.hashes)
-    buckets = {} if is_unchanged else encode_auth_buckets(target, hashes, max(stored.revision, 1) + 1)
-    return RestoredUsers(clients, buckets, tuple(notes))
+    return RestoredUsers(cluster, _encode_changes(stored, target, hashes), tuple(notes))
 
 
 def _add_passwords(
@@ -136,31 +150,52 @@ def _add_passwords(
     return target, hashes
 
 
-def _find_replaced_passwords(
-    cluster: Cluster, stored: StoredUsers, read_previous: Callable[[], StoredUsers | None], *, is_live: bool
-) -> dict[str, Wording]:
-    """The clients whose secret has a password that they have had before their newest known one, with the reason.
+def _omit_ended_access(
+    restored: RestoredUsers,
+    state: ClusterState,
+    stored: StoredUsers,
+    read_previous: Callable[[], StoredUsers | None],
+    kept_admins: set[str],
+) -> RestoredUsers:
+    """Without ``clients``, the users that it once had get only the roles that they still had, and the last password."""
+    setup = stored.setup
+    names = {name for name, roles in setup.users.items() if any(role.startswith(ROLE_PREFIX) for role in roles)}
+    names = (names - declare_users(restored.cluster, state.facts).keys()) | (kept_admins & setup.users.keys())
+    if not names or not (newest := read_previous()):
+        return restored
+    users = {name: roles for name, roles in setup.users.items() if name not in names}
+    users |= {name: setup.users[name] & roles for name, roles in newest.setup.users.items() if name in names}
+    roles = {name: granted for name, granted in newest.setup.roles.items() if name.startswith(ROLE_PREFIX)}
+    hashes = {name: value for name, value in stored.hashes.items() if name not in names}
+    hashes |= {name: value for name, value in newest.hashes.items() if name in names}
+    buckets = _encode_changes(stored, replace(setup, users=users, roles={**setup.roles, **roles}), hashes)
+    notes = (f"{name} was removed, and stays so" for name in sorted(names - users.keys()))
+    return RestoredUsers(restored.cluster, buckets, (*restored.notes, *notes))
 
-    Args:
-        is_live: Whether the hosts show the newest users, so that no password can have been set after these.
-    """
+
+def _encode_changes(
+    stored: StoredUsers, target: AuthSetup, hashes: Mapping[str, bytes]
+) -> Mapping[bytes, list[tuple[bytes, bytes]]]:
+    is_unchanged = (target, hashes) == (stored.setup, stored.hashes)
+    return {} if is_unchanged else encode_auth_buckets(target, hashes, max(stored.revision, 1) + 1)
+
+
+def _find_replaced_passwords(
+    cluster: Cluster, stored: StoredUsers, read_previous: Callable[[], StoredUsers | None]
+) -> tuple[set[str], set[str]]:
+    """The clients whose secret has a password from before their newest known one; and those for which it may."""
     declared = {name: user for name, user in declare_users(cluster, {}).items() if user.client}
-    reasons = dict[str, Wording]()
+    earlier_names, doubtful_names = set[str](), set[str]()
     for name, password in read_passwords(declared).values.items():
         newest = read_previous() or stored
-        if name not in newest.hashes or matches_hash(password, newest.hashes[name]):
+        records, newest_hash = list_password_records(newest.setup, name), newest.hashes.get(name, b"")
+        if name not in newest.setup.users or matches_hash(password, newest_hash):
             continue
-        records = list_password_records(newest.setup, name)
-        if hash_used_password(cluster, name, password) in records or matches_hash(
-            password, stored.hashes.get(name, b"")
-        ):
-            reasons[name] = "its secret has an earlier one: update that secret"
-        elif is_live and UNKNOWN_RECORD in records:
-            reasons[name] = Message(
-                "its secret may have an earlier one; if it has a new one, run afterwards: ",
-                Command("bootstrap-cluster"),
-            )
-    return reasons
+        if was_password_used(cluster, name, password, stored, newest):
+            (earlier_names if newest_hash else doubtful_names).add(name)
+        elif not records or UNKNOWN_RECORD in records:
+            doubtful_names.add(name)
+    return earlier_names, doubtful_names
 
 
 def _describe_omitted_clients(cluster: Cluster, names: Iterable[str]) -> Iterator[str]:

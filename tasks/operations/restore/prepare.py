@@ -101,8 +101,8 @@ def prepare_restore(state: ClusterState, source: RestoreSource, request: Restore
     check_source_allowed(state, source, request)
     previous_auth = None if request.clone else find_previous_auth(state, source)
     users = plan_restored_users(state, source, previous_auth)
-    cluster = replace(cluster, clients=users.clients)
-    state = replace(state, cluster=replace(state.cluster, clients=users.clients))
+    cluster = replace(users.cluster, file_status=cluster.file_status)
+    state = replace(state, cluster=cluster)
     if cluster.clients is None:  # otherwise, the restore enables authentication in any data
         check_auth_stays_enabled(previous_auth, source, request.accept, request.choice.option)
 

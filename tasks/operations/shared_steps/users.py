@@ -34,7 +34,7 @@ class UserPlan:
     """The part of a plan that concerns etcd's users.
 
     Args:
-        lockouts: The steps after which a client that works now may be refused. They need a confirmation.
+        lockouts: The steps that need a confirmation; see :func:`~tasks.data.clients.user_steps.list_lockouts`.
     """
 
     steps: tuple[Step, ...] = ()
@@ -93,7 +93,7 @@ def _converge_users(state: ClusterState, users: UserPlan, context: RunContext) -
         _check_applicable(cluster, changes)
         if new_lockouts := [step for step in list_lockouts(cluster, changes) if step.name not in allowed_steps]:
             raise Refused(
-                f"clients may lose access by a step that the plan did not show: {new_lockouts[0].summary}",
+                f"access may end or return by a step that the plan did not show: {new_lockouts[0].summary}",
                 state="the members are up to date; etcd's users were not changed",
                 remedy=Command("bootstrap-cluster", "--plan", cluster=cluster),
             )

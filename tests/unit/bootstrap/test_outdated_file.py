@@ -175,6 +175,16 @@ def test_a_copy_with_earlier_hosts_removes_nothing_and_brings_no_host_back(
         assert ("etcd-04" in shown.plan.hosts, shown.users) == (False, site.users)
 
 
+def test_a_record_in_a_store_keeps_no_restore_away_from_a_host(new_hosts: Callable[..., SimulatedHosts]) -> None:
+    cluster = load_cluster_text(MINIMAL).with_version("3.6.16")
+    state = observe_with_earlier_file(cluster, cluster, new_hosts())  # no member responds
+    status = judge_state(state, [SettingHistory(frozenset({"99:-:hosts[etcd-03]"}))])
+    assert status.earlier == {"hosts[etcd-03]"}
+    with Run():
+        state = outdated_file.keep_current_settings(replace(state, cluster=replace(state.cluster, file_status=status)))
+    assert state.cluster.hosts == cluster.hosts
+
+
 def test_a_flow_that_inspects_no_host_is_refused_before_its_first_change(
     new_hosts: Callable[..., SimulatedHosts], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

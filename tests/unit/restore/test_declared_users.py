@@ -1,6 +1,7 @@
 """Who has access after a restore with ``clients``, and what its plan says about that."""
 
 import tempfile
+from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 
@@ -9,6 +10,7 @@ import pytest
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.setting_history import SettingHistory
+from tasks.base.config.shared_settings import compute_value_digest
 from tasks.data.clients.declared_users import diff_users, list_stored_clients
 from tasks.data.cluster.state import build_cluster_state
 from tasks.data.copies import SnapshotChoice
@@ -20,7 +22,7 @@ from tasks.machines.etcd.members import UNUSED_AUTH, AuthStatus
 from tasks.machines.etcd.users import AuthSetup
 from tasks.machines.hosts.facts import FileFact
 from tasks.machines.hosts.history_file import history_file_path
-from tasks.operations.restore import prepare
+from tasks.operations.restore import declared_users, prepare
 from tasks.operations.restore.auth import AuthPlace, PreviousAuth
 from tasks.operations.restore.declared_users import plan_restored_users
 from tasks.operations.restore.model import RestoreRequest
@@ -56,9 +58,15 @@ def restore_users(
 
 
 def restore_data(
-    data: StoredUsers, cluster: Cluster, previous: PreviousAuth | None, scratch: Path, *, has_hosts: bool = False
+    data: StoredUsers,
+    cluster: Cluster,
+    previous: PreviousAuth | None,
+    scratch: Path,
+    *,
+    has_hosts: bool = False,
+    stored_lines: Iterable[str] = (),
 ) -> tuple[StoredUsers, str]:
-    """With ``has_hosts``, they have the history, and no data."""
+    """With ``has_hosts``, they have the history, but not ``stored_lines``, and no data."""
     path = create_empty_database(Path(tempfile.mkdtemp(dir=scratch)) / "snapshot.db")
     edit_database(path, DatabaseEdits(buckets=encode_auth_buckets(data.setup, data.hashes, data.revision)))
     source = make_source(path=path, contents=read_database_contents(path), timeline=TIMELINE)
@@ -66,6 +74,7 @@ def restore_data(
     for host in cluster.with_only_hosts(facts).hosts:
         content, name = "\n".join(cluster.file_status.history.lines).encode(), history_file_path(host)
         facts[host.name].files[name] = FileFact(name, "file", content=content)
+    cluster = replace(cluster, file_status=judge_cluster_file(cluster, SettingHistory(frozenset(stored_lines))))
     users = plan_restored_users(build_cluster_state(cluster, facts, {}, {}, (), ()), source, previous)
     edit_database(path, DatabaseEdits(buckets=users.buckets))
     with DatabaseReader.open(path) as reader:
@@ -105,6 +114,7 @@ def use_files(*texts: str) -> tuple[list[Cluster], Cluster]:
 def test_a_history_that_is_older_than_the_file_revives_no_access(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setenv("OLD", "old password")
     monkeypatch.setenv("NEW", "new password")
     (earlier,), cluster = use_files(
         "clients: {app: {admin: true, password: 'env:OLD'}, guest: {admin: true}}",
@@ -187,9 +197,10 @@ def test_without_any_history_a_removed_client_stays_removed(tmp_path: Path) -> N
     assert ("guest" in users.setup.users, "guest was removed, and stays so" in notes) == (False, True)
 
 
-@pytest.mark.parametrize(("place", "result"), [("member", b"second"), ("snapshot", b"first")])
-def test_a_password_from_before_the_records_returns_only_if_it_may_be_the_newest(
-    place: AuthPlace, result: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("has_records", [True, False])
+@pytest.mark.parametrize("place", ["member", "snapshot"])
+def test_a_password_from_before_the_records_does_not_return(
+    place: AuthPlace, has_records: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster = load_cluster_text(MINIMAL + CLIENTS)
     setup = diff_users(cluster, {}, AuthSetup(), lambda *_: "none").target  # its password is not recorded
@@ -199,6 +210,84 @@ def test_a_password_from_before_the_records_returns_only_if_it_may_be_the_newest
     assert diff_users(cluster, {}, changes.target, lambda *_: "other").earlier_passwords == {"app"}
 
     monkeypatch.setenv("UNSET_PASSWORD", "first")
-    data = StoredUsers(REVISION, changes.target, {"app": bcrypt.hashpw(b"second", bcrypt.gensalt(4))})
-    users, _ = restore_data(data, cluster, replace(NEWEST, place=place), tmp_path)
-    assert bcrypt.checkpw(result, users.hashes["app"])
+    data = StoredUsers(REVISION, changes.target if has_records else setup, {"app": hash_text("second")})
+    users, notes = restore_data(data, cluster, replace(NEWEST, place=place), tmp_path)
+    # After a total loss, the secret may also be later than the last backup.
+    assert (users.hashes, "app is LOCKED" in notes) == ((data.hashes, False) if place == "member" else ({}, True))
+    assert restore_data(users._replace(revision=REVISION), cluster, NEWEST, tmp_path)[0].hashes == users.hashes
+
+
+def hash_text(password: str) -> bytes:
+    return bcrypt.hashpw(password.encode(), bcrypt.gensalt(4))
+
+
+def apply_files(*texts: str) -> list[AuthSetup]:
+    """Return the users after the bootstrap with each file."""
+    setups = [AuthSetup()]
+    for text in texts:
+        setups.append(diff_users(load_cluster_text(MINIMAL + text), {}, setups[-1], lambda *_: "none").target)
+    return setups[1:]
+
+
+def set_newest_users(monkeypatch: pytest.MonkeyPatch, setup: AuthSetup, **hashes: bytes) -> None:
+    monkeypatch.setattr(declared_users, "read_previous_users", lambda *_: StoredUsers(REVISION + 1, setup, hashes))
+
+
+@pytest.mark.parametrize("clients", ["clients: {}\n", ""])
+def test_a_removed_login_is_not_created_again_and_its_successor_stays(
+    clients: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PASSWORD", "first")
+    old, new = (f"client_login: {{user: {name}, password: 'env:PASSWORD'}}\n" for name in ("old", "new"))
+    *_, setup = apply_files(f"{old}clients: {{}}", f"{new}clients: {{}}")
+    data = StoredUsers(REVISION, setup, {"new": b"hash"})
+    users, notes = restore_data(data, load_cluster_text(MINIMAL + old + clients), NEWEST, tmp_path)
+    assert (users.setup.users, users.hashes, "client_login is outdated" in notes) == (setup.users, data.hashes, True)
+
+
+@pytest.mark.parametrize(("secret", "result"), [("first", "second"), ("second", "second"), ("third", "third")])
+def test_the_login_gets_a_new_password_but_no_replaced_one(
+    secret: str, result: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PASSWORD", "first")
+    (setup,) = apply_files(text := "client_login: {user: root, password: 'env:PASSWORD'}\nclients: {}")
+    monkeypatch.setenv("PASSWORD", secret)
+    data = StoredUsers(REVISION, setup, {"root": hash_text("second")})
+    users, _ = restore_data(data, load_cluster_text(MINIMAL + text), NEWEST, tmp_path)
+    assert bcrypt.checkpw(result.encode(), users.hashes["root"])
+
+
+def test_access_that_ended_before_clients_were_dropped_does_not_return(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    earlier, newest = apply_files(
+        "clients: {app: {admin: true}, guest: {admin: true}, web: {prefixes: [/a, /b]}}",
+        "clients: {app: {prefixes: [/app]}, web: {prefixes: [/a]}}",
+    )
+    set_newest_users(monkeypatch, newest, app=b"second")
+    earlier = replace(earlier, users={**earlier.users, "by-hand": frozenset()})
+    data = StoredUsers(REVISION, earlier, {"app": b"first", "guest": b"first", "by-hand": b"own"})
+    users, notes = restore_data(data, load_cluster_text(MINIMAL), NEWEST, tmp_path)
+    assert users.setup.users == {**newest.users, "by-hand": frozenset()}
+    assert list_stored_clients(users.setup) == list_stored_clients(newest)
+    assert (users.hashes, notes) == ({"app": b"second", "by-hand": b"own"}, "guest was removed, and stays so")
+
+
+@pytest.mark.parametrize(
+    "forged", ["99:+:clients[guest] 99:{admin}:clients[guest].admin", "99:-:clients", "99:-:clients[app].read_only"]
+)
+def test_a_forged_record_in_a_store_revives_no_access_that_the_hosts_know_to_have_ended(
+    forged: str, tmp_path: Path
+) -> None:
+    text = "clients: {app: {prefixes: [/a], read_only: true}}"
+    (earlier, _), cluster = use_files("clients: {app: {prefixes: [/a]}, guest: {admin: true}}", text, text)
+    lines = forged.format(admin=compute_value_digest("clients[guest].admin", True)).split()
+    data = StoredUsers(REVISION, diff_users(earlier, {}, AuthSetup(), lambda *_: "none").target, {})
+    users, _ = restore_data(data, cluster, NEWEST, tmp_path, has_hosts=True, stored_lines=lines)
+    assert users == restore_data(data, cluster, NEWEST, tmp_path, has_hosts=True)[0]
+    assert {name: client.read_only for name, client in list_stored_clients(users.setup).items()} == {"app": True}
+
+
+def test_a_forged_record_does_not_close_a_cluster_that_has_never_had_clients(tmp_path: Path) -> None:
+    data = StoredUsers(REVISION, AuthSetup(), {})
+    assert restore_data(data, load_cluster_text(MINIMAL), NEWEST, tmp_path, stored_lines=["1:+:clients"])[0] == data
