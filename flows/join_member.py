@@ -114,27 +114,29 @@ def plan_join(join: MemberJoin, accept: Collection[str] = ()) -> Plan:
         phases.store_previous_data(join, accept),
         *phases.with_quorum_check(join, phases.remove_previous_member(join)),
     ]
-    start_as_learner = [
-        *phases.update_addresses_of_peers(join),
-        phases.create_empty_data_dir(join),
-        *phases.with_quorum_check(join, phases.add_learner(join)),
-        phases.start_learner(join),
-    ]
-    title = "the other members keep running" if join.quorum.has_any_corrupt_alarm else "the other members keep serving"
-    stage = Stage(
+    prepare_learner = [*phases.update_addresses_of_peers(join), phases.create_empty_data_dir(join)]
+    start = phases.start_learner(join)
+    start_as_learner = [*phases.with_quorum_check(join, phases.add_learner(join)), start]
+    stop = phases.stop_with_resume_command(join, accept)
+    preparation = Stage(
         *join.first_timeline_phases,
         *([phases.compare_other_members(join)] if join.is_learner_running else remove_previous_member),
         phases.clear_corrupt_alarm(join),  # before the copy, which takes minutes: during the alarm, no client can write
         phases.move_leadership_from_diverged_members(join),
         add_host_users(join),
+        *([] if join.is_learner_running else prepare_learner),
+        title=f"the other members keep {'running' if join.quorum.has_any_corrupt_alarm else 'serving'}",
+        on_failure=stop,
+    )
+    learning = Stage(
         *([] if join.is_learner_running else start_as_learner),
         phases.wait_until_caught_up(join),
         phases.restart_kubernetes(join),
         *phases.with_quorum_check(join, phases.promote_learner(join)),
-        phases.compare_all_members(join),
-        phases.verify_member_serves(join),
-        title=title,
-        on_failure=phases.stop_with_resume_command(join, accept),
+        title=f"{join.host.name} joins as a learner",
+        on_failure=phases.withdraw_learner_and_stop(join, start, accept),
     )
-    parts: list[Stage | Phase] = [stage, phases.verify_kubernetes(join)]
+    checks = (phases.compare_all_members(join), phases.verify_member_serves(join))
+    voting = Stage(*checks, title=f"{join.host.name} is a voting member", on_failure=stop)
+    parts: list[Stage | Phase] = [preparation, learning, voting, phases.verify_kubernetes(join)]
     return make_plan(join.flow, join.state.cluster.name, parts, list_join_notes(join), authority=join.authority)

@@ -78,14 +78,21 @@ def test_force_new_cluster_in_a_configuration_file_is_named_before_any_member_st
     assert list_processes(site) == processes
 
 
-def test_a_member_that_exits_while_it_joins_is_reported_and_removed_and_can_then_be_rebuilt(
+def test_a_member_that_does_not_start_or_exits_is_reported_and_removed_and_can_then_be_rebuilt(
     site: ExternalCluster,
 ) -> None:
     first, lost, _ = site.hosts
     lose_member(LAYOUT, lost)
     site.wait(first)
+    replacement = ("replace-member", lost.name, "--confirm", "prod-a")
+    lost.exec("systemctl mask etcd-flows-join")
+    (error,) = site.product.run(*replacement).errors
+    lost.exec("systemctl unmask etcd-flows-join")
+    assert "etcd-flows-join" in error["message"], error
+    assert "removed from the member list again" in error["state"], error
+    assert len(site.etcdctl(first, "member list").splitlines()) == 2
     with add_setting(site, 1, "cipher-suites: [TLS_MISTYPED]"):
-        (error,) = site.product.run("replace-member", lost.name, "--confirm", "prod-a").errors
+        (error,) = site.product.run(*replacement).errors
     assert "etcd does not stay up" in error["message"], error
     assert "TLS_MISTYPED" in error["message"], error
     assert len(site.etcdctl(first, "member list").splitlines()) == 2
@@ -142,6 +149,9 @@ def test_old_keys_of_the_v2_api_are_named_and_both_ways_out_work(
 
     restore = site.product.run_printed_command(find_alternative(upgrade(), "disaster-restore"))
     assert restore.code == 0, restore.output
+    lose_member(layout, hosts[1])
+    site.wait(hosts[0])
+    assert [command.split()[1] for command in site.product.follow_advice()] == ["replace-member"]
     assert site.value("kept") == ["before"] * 3
     site.assert_unchanged()
 

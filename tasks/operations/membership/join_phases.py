@@ -11,13 +11,14 @@ from tasks.base.config.cluster import Host
 from tasks.base.config.commands import build_member_command
 from tasks.base.copy_id import CopyId
 from tasks.base.messages import Command, Message
+from tasks.base.output.progress import emit
 from tasks.data.cluster.facts import gather_facts
 from tasks.data.cluster.inspect import inspect_members
 from tasks.data.cluster.quorum import Quorum
 from tasks.data.cluster.state import ClusterState
 from tasks.data.copies import find_prepared_heads, preserve_rebuilt_member
 from tasks.data.kubernetes.api_server import find_failing_api_servers, plan_api_check, plan_control_plane_restart
-from tasks.errors import HealthCheckFailed, Refused
+from tasks.errors import EtcdFlowsError, HealthCheckFailed, Refused
 from tasks.machines.hosts.kinds import get_host_kind
 from tasks.machines.install.actions import StartMember
 from tasks.machines.install.binaries import plan_version_switch
@@ -31,9 +32,16 @@ from tasks.machines.install.host_steps import plan_readiness_check
 from tasks.machines.install.removal import StopMember
 from tasks.machines.plans.model import Phase, PhaseFailure, Recovery, RunContext, Step
 from tasks.machines.plans.phases import ClusterPhase, host_phase
+from tasks.machines.ssh.shell import Shell
 from tasks.machines.timelines.record import Timeline
 from tasks.operations.membership.join import MemberJoin
-from tasks.operations.membership.learner import AddLearner, PromoteLearner, WaitForLearner
+from tasks.operations.membership.learner import (
+    AddLearner,
+    PromoteLearner,
+    WaitForLearner,
+    is_learner_down,
+    withdraw_learner,
+)
 from tasks.operations.shared_steps.member_list import (
     MOVE_LEADERSHIP_SUMMARY,
     DisarmAlarm,
@@ -244,7 +252,7 @@ def check_quorum_without(host: Host, quorum: Quorum | None) -> None:
 
 
 def stop_with_resume_command(join: MemberJoin, accept: Collection[str] = ()) -> Recovery:
-    """Return the recovery of all phases: nothing is rolled back, and the error names the command that resumes."""
+    """Return the recovery in which nothing is rolled back, and the error names the command that resumes."""
     options = [word for override in accept for word in ("--accept", override)]
 
     def stop(context: RunContext, failure: PhaseFailure) -> None:
@@ -254,3 +262,25 @@ def stop_with_resume_command(join: MemberJoin, accept: Collection[str] = ()) -> 
         raise error
 
     return Recovery("the run stops; the same command resumes it", stop, changes_nothing=True)
+
+
+def withdraw_learner_and_stop(join: MemberJoin, start: Phase, accept: Collection[str] = ()) -> Recovery:
+    """Return the recovery while the host has a learner: as long as that is listed, etcd accepts no other one.
+
+    A learner that may be running stays, so that the next run need not copy the data again.
+
+    Args:
+        start: The result of :func:`start_learner`.
+    """
+
+    def recover(context: RunContext, failure: PhaseFailure) -> None:
+        shell, peer = (Shell(host, context.lock.guard(host)) for host in (join.host, context.cluster.host(join.via)))
+        try:
+            is_down = failure.phase is start or is_learner_down(shell, join.data_dir)
+            if is_down and withdraw_learner(shell, peer, context):
+                failure.error.state = "it was removed from the member list again; the other members keep running"
+        except EtcdFlowsError as error:
+            emit("warning", Message("the learner could not be removed: ", error.message), host=join.host.name)
+        stop_with_resume_command(join, accept).run(context, failure)
+
+    return Recovery("a learner that does not run is removed again; the same command resumes", recover)

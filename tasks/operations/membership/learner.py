@@ -17,7 +17,7 @@ from tasks.base.output.progress import emit
 from tasks.base.output.units import format_size
 from tasks.base.polling import NO_TIMEOUT, poll_for
 from tasks.base.untrusted_input import translate_parse_errors
-from tasks.errors import CommandFailed, EtcdFlowsError, HealthCheckFailed
+from tasks.errors import CommandFailed, EtcdFlowsError, HealthCheckFailed, HostError
 from tasks.machines.etcd.connect import connect_member
 from tasks.machines.etcd.etcdctl import etcdctl_function, parse_member_status, shell_for_running_member
 from tasks.machines.etcd.members import MemberListEntry, MemberStatus
@@ -187,37 +187,51 @@ class WaitForLearner(PlainAction):
         """Wait until the member has caught up.
 
         Raises:
-            HealthCheckFailed: etcd does not stay up, and is no longer a member; or it makes no progress.
+            HealthCheckFailed: etcd does not stay up, or makes no progress.
         """
         last_logged_at = time.monotonic()
         stall_detector = StallDetector(self.via, self.idle_seconds, last_progress_at=time.monotonic())
         peer_shell = shell_for_running_member(Shell(context.cluster.host(self.via)))
         for _ in poll_for(NO_TIMEOUT, interval=_POLL_SECONDS):
             peer_status = _query_peer_status(peer_shell)
-            output = shell.run(learner_progress_script(host, self.data_dir), timeout=30, what="checking the new member")
-            progress = parse_learner_progress(host, output.text)
+            progress = _read_learner_progress(shell, self.data_dir)
             if peer_status is not None and has_learner_caught_up(progress, peer_status):
                 return
             now = time.monotonic()
             if reason := stall_detector.observe(progress, peer_status, now):
-                error = _learner_failure(shell, reason)
-                if progress.has_exited:
-                    self._withdraw_learner(shell, context, error)
-                raise error
+                raise _learner_failure(shell, reason)
             if now - last_logged_at > _LOG_INTERVAL_SECONDS:
                 last_logged_at = now
                 emit("progress", _format_progress(progress, peer_status), host=host.name)
 
-    def _withdraw_learner(self, shell: Shell, context: RunContext, error: HealthCheckFailed) -> None:
-        """Stop a learner that exits, and remove it: while it is listed, etcd accepts no other one."""
-        peer = context.cluster.host(self.via)
-        try:
-            StopMember().apply(shell, shell.host, context)
-            RemoveLearner(shell.host.peer_url).apply(Shell(peer, context.lock.guard(peer)), peer, context)
-        except EtcdFlowsError as removal_error:
-            emit("warning", Message("the learner could not be removed: ", removal_error.message), host=shell.host.name)
-        else:
-            error.state = "it was stopped, and removed from the member list again; the other members keep running"
+
+def _read_learner_progress(shell: Shell, data_dir: str) -> LearnerProgress:
+    output = shell.run(learner_progress_script(shell.host, data_dir), timeout=30, what="checking the new member")
+    return parse_learner_progress(shell.host, output.text)
+
+
+def is_learner_down(shell: Shell, data_dir: str) -> bool:
+    """Whether the new member's etcd is seen not to run; not if its host can't be asked."""
+    try:
+        progress = _read_learner_progress(shell, data_dir)
+    except HostError:
+        return False
+    return progress.has_exited or not progress.pid
+
+
+def withdraw_learner(shell: Shell, peer_shell: Shell, context: RunContext) -> bool:
+    """Stop a host's member and remove it, if it is a learner; return whether it was.
+
+    Args:
+        peer_shell: On the host of a member that serves.
+    """
+    removal = RemoveLearner(shell.host.peer_url)
+    if not removal.pending_command(connect_running_member(peer_shell).list_members()):
+        return False
+    with contextlib.suppress(HostError):  # the others refuse a removed member, and the next run stops it
+        StopMember().apply(shell, shell.host, context)
+    removal.apply(peer_shell, peer_shell.host, context)
+    return True
 
 
 def _query_peer_status(shell: Shell) -> MemberStatus | None:

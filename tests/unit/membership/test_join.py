@@ -148,11 +148,12 @@ def test_add_member_refuses_a_listed_member_that_is_unhealthy() -> None:
         plan_join_of(make_cluster_state("runs", "runs", "emptied"), "etcd-03", "add-member")
 
 
-def test_a_failure_in_any_phase_names_the_command_that_resumes() -> None:
-    (stage,) = plan_join_of(make_cluster_state("runs", "runs", "emptied"), "etcd-03").stages
-    error = recover_from(stage, CommandFailed("it failed"))
-    assert error.state == "the other members are running; the previous data is unchanged"
-    assert error.command == "etcd-flows replace-member prod-a etcd-03 --confirm prod-a"
+def test_a_failure_without_a_learner_names_the_command_that_resumes() -> None:
+    preparation, _, checks = plan_join_of(make_cluster_state("runs", "runs", "emptied"), "etcd-03").stages
+    for stage in (preparation, checks):
+        error = recover_from(stage, CommandFailed("it failed"))
+        assert error.state == "the other members are running; the previous data is unchanged"
+        assert error.command == "etcd-flows replace-member prod-a etcd-03 --confirm prod-a"
 
 
 def test_the_quorum_check_does_not_count_the_member_that_is_replaced() -> None:
