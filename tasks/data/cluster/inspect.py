@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from datetime import UTC, datetime
 
-from tasks.base.config.cluster import Cluster
+from tasks.base.config.cluster import Cluster, Host
 from tasks.base.messages import Message
 from tasks.base.output.progress import emit, report_phase
 from tasks.base.polling import poll_for
@@ -35,6 +35,7 @@ from tasks.machines.etcd.errors import EtcdctlUnusable, check_login_accepted
 from tasks.machines.etcd.members import cluster_with_running_settings
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.pki.client import client_cert_paths
+from tasks.machines.pki.renewal import host_cert_expiries
 from tasks.machines.timelines import rules
 
 #: Seconds to wait for a leader if a majority is running, as right after a host has booted: ten election timeouts.
@@ -122,11 +123,21 @@ def inspect_members(
     if hashes := _get_alarm_hashes(state):
         state = build_cluster_state(cluster, facts, errors, views, member_list, lost_hosts, alarm_hashes=hashes)
     # Nothing may be concluded about a member that could not be asked, least of all that it needs a restore.
-    unasked = {name: error for name, error in member_errors.items() if isinstance(error, EtcdctlUnusable)}
+    unasked = {
+        name: error
+        for name, error in member_errors.items()
+        if isinstance(error, EtcdctlUnusable) and not _refuses_all_clients(cluster.host(name), facts[name])
+    }
     state = replace(state, blocking_errors={**unasked, **state.blocking_errors})
     started_in_vain = [name for name in facts.keys() - views.keys() if facts[name].service.active != "inactive"]
     drift = find_drift(cluster, facts, started_in_vain, datetime.now(UTC))
     return replace(state, drift=drift, member_errors=member_errors)
+
+
+def _refuses_all_clients(host: Host, facts: HostFacts) -> bool:
+    """Whether its CA has expired, and nothing else is known against our certificate."""
+    expiry = host_cert_expiries(host, facts).get("ca")
+    return expiry is not None and expiry <= datetime.now(UTC) and not facts.service.login_doubt
 
 
 def _get_alarm_hashes(state: ClusterState) -> HashesByMember | None:

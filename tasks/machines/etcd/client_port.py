@@ -12,8 +12,6 @@ from tasks.errors import CommandFailed
 from tasks.machines.etcd.endpoints import open_endpoint_http_client
 from tasks.machines.etcd.health import MemberMetrics, load_key_pair_from_host, scrape_member_metrics
 from tasks.machines.hosts.kinds import get_host_kind
-from tasks.machines.hosts.settings.exchange import uses_configured_certificate
-from tasks.machines.ssh.shell import Shell
 from tasks.machines.ssh.tunnel import open_http_client_via_host
 
 _TIMEOUT_SECONDS = 10.0
@@ -31,18 +29,8 @@ def open_client_port(member: Host | MemberEndpoint) -> AbstractContextManager[ht
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # SSH has verified the host
     if member.client_url.startswith("https:"):
-        _load_client_key_pair(context, member)
+        load_key_pair_from_host(context, member, get_host_kind(member).read_key_pair_script("client"))
     return open_http_client_via_host(member, member.client_url, context, _TIMEOUT_SECONDS)
-
-
-def _load_client_key_pair(context: ssl.SSLContext, host: Host) -> None:
-    kind, files = get_host_kind(host), host.client_certificate
-    if files and files.cert:
-        Shell(host).run(kind.require_settings_script(), what="reading the member's settings")
-        if uses_configured_certificate(host):
-            context.load_cert_chain(files.cert, files.key, password="")  # OpenSSL would ask the terminal
-            return
-    load_key_pair_from_host(context, host, kind.read_key_pair_script("client"))
 
 
 def client_port_error(member: Host | MemberEndpoint, path: str, reason: str) -> CommandFailed:

@@ -58,10 +58,13 @@ CAPTURE_DISK_RESERVE_BYTES = 512 << 20  # bytes that must stay free: etcd itself
 _DISK_FULL_EXIT_CODE = 73
 #: Exit codes of a shell, and of ``run_trusted`` and ``member_etcdctl``, for a program that was not run.
 _REFUSED_EXIT_CODE, _NOT_FOUND_EXIT_CODE = 126, 127
-#: What ``member_etcdctl`` prints if it has expected a refusal; and the alerts of a member that refuses (crypto/tls).
+#: What ``member_etcdctl`` prints if it has expected a refusal.
 _EXPECTED_REFUSAL = re.compile(r"^==refused== (.*)", re.MULTILINE)
-_REFUSAL_ALERT = re.compile(
-    r"remote error: (tls: (bad certificate|certificate required|unknown certificate authority))"
+#: With TLS 1.3, a member refuses a client after its handshake, and closes the connection. etcdctl may write before it
+#: has read the alert (crypto/tls), and a revoked certificate gets none. A member that hangs never gets that far.
+_REFUSAL = re.compile(
+    r"tls: (bad certificate|certificate required|unknown certificate authority)"
+    r"|(server|client) preface(?!.*(timeout|closed network))|(balancer|connection) error: write tcp"
 )
 _MEMBER_LIST_REQUEST = "member list (needs a quorum)"
 _ETCDCTL_LOGIN_SCRIPT = load_script(__file__, "etcdctl_login.sh")
@@ -257,14 +260,12 @@ class EtcdctlConnection(MemberConnection):
 
 
 def _find_certificate_refusal(host: Host, response: str) -> str:
-    """Why another tool's member has refused our certificate; empty if it has not. That says nothing about its health.
-
-    If the certificate has expired, it is the member's own, which does say something.
-    """
+    """Why another tool's member has refused our certificate; empty if it has not."""
     if expected := _EXPECTED_REFUSAL.search(response):
         return defuse_foreign_text(expected[1])
-    alert = None if get_host_kind(host).permits_setup_changes else _REFUSAL_ALERT.search(response)
-    return f"the member refuses the certificate ({alert[1]})" if alert else ""
+    if get_host_kind(host).permits_setup_changes or host.client_scheme != "https" or not _REFUSAL.search(response):
+        return ""
+    return "the member refuses the certificate"
 
 
 def shell_for_running_member(shell: Shell) -> Shell:

@@ -13,11 +13,15 @@ import yaml
 
 from tasks.base.config.cluster import Host
 from tasks.base.config.hosts import ClientCertificate
+from tasks.machines.etcd.client_port import open_client_port
+from tasks.machines.etcd.connect import connect_member
+from tasks.machines.etcd.errors import EtcdctlUnusable
 from tasks.machines.etcd.etcdctl import etcdctl_function
 from tasks.machines.hosts.env_file import parse_env_file
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.hosts.gather import FactQuery, build_facts_script, parse_host_facts
 from tasks.machines.hosts.kinds import get_host_kind
+from tasks.machines.hosts.kinds.other_unit import OtherUnitHost
 from tasks.machines.hosts.settings.joining import render_join_settings
 from tasks.machines.hosts.settings.reader import Invocation, Word, is_setting_true, name_variable, read_settings
 from tasks.machines.hosts.settings.sources import MemberSettings
@@ -172,6 +176,15 @@ def make_local_host(client_url: str, directory: Path, **changes: Any) -> Host:
     return etcd_specs.make_host(existing="db.service", paths=paths, ssh=ssh, client_port=port, **changes)
 
 
+def make_host_with_client(client_url: str, directory: Path, programs: Path, client: Path | None) -> Host:
+    """``client`` is the path of the configured certificate without its suffix; ca.crt is next to it."""
+    files = client and ClientCertificate.model_construct(
+        ca=client.with_name("ca.crt"), cert=client.with_suffix(".crt"), key=client.with_suffix(".key")
+    )
+    host = make_local_host(client_url, directory, address="127.0.0.1", client_certificate=files)
+    return replace(host, paths=replace(host.paths, install_dir=str(programs)))
+
+
 def define_unit(pid: int) -> str:
     """Return a shell function with which a unit seems to run a process; this machine may have no systemd."""
     properties = f"printf 'LoadState=loaded\\nMainPID={pid}\\n'"
@@ -295,15 +308,37 @@ def test_a_host_gets_the_configured_key_only_if_its_member_accepts_that(
     flags: dict[str, Any], pki: Path, etcd_binaries: Callable[[], Path], tmp_path: Path,
 ) -> None:  # fmt: skip
     flags |= {"cert-file": f"{pki}/{own}.crt", "key-file": f"{pki}/{own}.key", "log-level": "info", **more_flags}
-    client = pki / "etcdctl-etcd-client"
-    files = ClientCertificate.model_construct(
-        ca=pki / "ca.crt", cert=client.with_suffix(".crt"), key=client.with_suffix(".key")
-    )
-    host = make_local_host(flags["listen-client-urls"], tmp_path, address="127.0.0.1")
-    host = replace(host, paths=replace(host.paths, install_dir=str(etcd_binaries())))
-    host = replace(host, client_certificate=files if is_configured else None)
+    client = pki / "etcdctl-etcd-client" if is_configured else None
+    host = make_host_with_client(flags["listen-client-urls"], tmp_path, etcd_binaries(), client)
     with run_etcd(etcd_binaries() / "etcd", spell_with_equals(flags), tmp_path) as (pid, _):
         script = f"{define_unit(pid)}{etcdctl_function(host, timeout=3 if code else 30)}run_etcdctl endpoint status"
         output = Shell(host).run(script, check=False)
     assert output.code == code, output.stderr
     assert ("PRIVATE KEY" in get_host_kind(host).prelude_script() + script) == gets_key
+
+
+@pytest.mark.parametrize("own", ["server", "server-only"])
+@pytest.mark.parametrize("fault", ["CA not loaded", "other key"])
+def test_if_the_configured_certificate_fails_the_own_one_is_used_or_the_refusal_is_named(
+    own: str, fault: str, flags: dict[str, Any], pki: Path, etcd_binaries: Callable[[], Path], tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:  # fmt: skip
+    """The CA's file gets a second CA while etcd runs, as in the middle of a rotation."""
+    new_ca, ca_file, client = EtcdadmAuthority(), tmp_path / "ca.crt", tmp_path / "client"
+    ca_file.write_bytes((pki / "ca.crt").read_bytes())
+    certificate, key = new_ca.leaf("etcdctl-etcd-client", "db", "127.0.0.1")
+    client.with_suffix(".crt").write_bytes(certificate)
+    client.with_suffix(".key").write_bytes(new_ca.key if fault == "other key" else key)
+    flags |= {"cert-file": f"{pki}/{own}.crt", "key-file": f"{pki}/{own}.key", "trusted-ca-file": str(ca_file)}
+    host = make_host_with_client(flags["listen-client-urls"], tmp_path, etcd_binaries(), client)
+    with run_etcd(etcd_binaries() / "etcd", spell_with_equals(flags | {"log-level": "info"}), tmp_path) as (pid, _):
+        ca_file.write_bytes(ca_file.read_bytes() + new_ca.cert)
+        prelude = OtherUnitHost.prelude_script
+        monkeypatch.setattr(OtherUnitHost, "prelude_script", lambda kind: prelude(kind) + define_unit(pid))
+        if own == "server":
+            assert connect_member(host).count_keys() == 0
+            with open_client_port(host) as http:
+                assert http.get("/version").is_success
+        else:
+            with pytest.raises(EtcdctlUnusable, match="can't log in"):
+                connect_member(host).status()

@@ -122,9 +122,9 @@ class OtherSetupHost(HostKind):
         return "member_etcdctl", f"--endpoints={self.host.client_url}"
 
     def read_key_pair_script(self, port: MemberPort) -> str:
-        """The one with which the member itself is a client of that port."""
-        prefix = "ETCD" if port == "client" else "ETCD_PEER"
-        return f"{self.require_settings_script()}read_etcd_key_pair {prefix}"
+        """The one with which etcdctl logs in, or with which the member itself is a client of its peers."""
+        login = shlex.join(["print_login_key_pair", f"--endpoints={self.host.client_url}"])
+        return self.require_settings_script() + (login if port == "client" else "read_etcd_key_pair ETCD_PEER")
 
     def choose_adopted_data_dir(self, data_dir: str, timeline_dir: str) -> str:
         """Data directly in the cluster file's directory gets that of its timeline, since a link will replace it."""

@@ -147,10 +147,8 @@ read_etcd_key_pair() {
   read_etcd_files "$1_CERT_FILE" "$1_KEY_FILE"
 }
 
-# etcdctl for the running member, after require_settings; the first argument is --endpoints. It logs in with the cluster
-# file's certificate ($etcd_configured_pair), or with the one that the member itself uses as a client: see
-# ../settings/client_choice.py. Exit code 126: the member was expected to refuse that, and answers nothing.
-member_etcdctl() (
+# Sets etcd_ctl to an etcdctl for the running member.
+find_member_etcdctl() {
   etcd_find
   if [ "$etcd_pid" = 0 ]; then echo "etcd is not running" >&2; return 1; fi
   etcd_ctl=$etcd_bin/etcdctl
@@ -158,25 +156,50 @@ member_etcdctl() (
     echo "there is no etcdctl that only root can change: install one in $etcd_bin" >&2
     return 127
   }
+}
+
+# Arguments: as for call_with_key_pair, up to --endpoints. Whether TLS accepts it: the member responds, if only with a
+# refusal of the user. The status needs no quorum.
+is_pair_accepted() {
+  etcd_text=$(call_with_key_pair "$1" "$2" --dial-timeout=1s --command-timeout=1s endpoint status 2>&1 </dev/null) ||
+    case $etcd_text in *'etcdserver: '* | *'auth: '*) ;; *) return 1 ;; esac
+}
+
+# Argument: --endpoints. Whether the member refuses the cluster file's certificate, and accepts its own. No file shows
+# that for certain: the process keeps the CA that it has loaded, and a certificate may be revoked. It is asked before
+# each request, since etcdctl repeats a refused handshake until its timeout, which may be hours.
+accepts_only_own_pair() { ! is_pair_accepted "$etcd_configured_pair" "$1" && is_pair_accepted '' "$1"; }
+
+# Argument: --endpoints. Prints the certificate and the key with which member_etcdctl logs in.
+print_login_key_pair() {
+  if [ -z "$etcd_configured_pair" ] || { find_member_etcdctl && accepts_only_own_pair "$1"; }; then
+    read_etcd_key_pair ETCD
+  else
+    printf '%s\n' "$etcd_configured_pair"
+  fi
+}
+
+# etcdctl for the running member, after require_settings; the first argument is --endpoints. It logs in with the cluster
+# file's certificate ($etcd_configured_pair), or with the one that the member itself uses as a client: see
+# ../settings/client_choice.py. Exit code 126: the member was expected to refuse that, and answers nothing.
+member_etcdctl() (
+  find_member_etcdctl || return
   case $1 in --endpoints=http://*) run_trusted "$etcd_ctl" "$@"; return ;; esac
   if [ -z "$etcd_configured_pair" ]; then
     code=0
     call_with_key_pair '' "$@" || code=$?
     [ "$code" != 0 ] && [ -n "$etcd_login_doubt" ] || return "$code"
-    # The process may have loaded another CA than its file has now. The status needs no quorum.
-    case $* in
-      *'endpoint status'*) ;;
-      *) ! call_with_key_pair '' "$1" --dial-timeout=2s --command-timeout=2s endpoint status >/dev/null 2>&1 || return "$code" ;;
-    esac
+    ! is_pair_accepted '' "$1" || return "$code"
     echo "==refused== $etcd_login_doubt" >&2
     return 126
   fi
-  code=0
-  { errors=$(call_with_key_pair "$etcd_configured_pair" "$@" 2>&1 >&7) || code=$?; } 7>&1
-  # Without a password, the name in a certificate is etcd's user, and the member's own may be the one with the rights.
+  code=0 first=$etcd_configured_pair second=
+  ! accepts_only_own_pair "$1" || first='' second=$etcd_configured_pair
+  { errors=$(call_with_key_pair "$first" "$@" 2>&1 >&7) || code=$?; } 7>&1
+  # Without a password, the name in a certificate is etcd's user, and the other may be the one with the rights.
   case $code,${etcd_login_user-},$errors in
     [!0]*,,*": permission denied"* | [!0]*,,*": user name not found"* | [!0]*,,*": user not found"*)
-      [ -z "${etcd_accepts_own_pair?}" ] || ! call_with_key_pair '' "$@" 2>/dev/null || return 0 ;;
+      ! is_pair_accepted "$second" "$1" || ! call_with_key_pair "$second" "$@" 2>/dev/null || return 0 ;;
   esac
   [ -z "$errors" ] || printf '%s\n' "$errors" >&2
   return "$code"

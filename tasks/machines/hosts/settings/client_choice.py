@@ -2,6 +2,7 @@
 
 A member's own certificate is always there, and renewed with the others; but it may be only a server's, or from another
 CA than that of the clients. The cluster file's ``client_certificate`` is made for this, but may be outdated.
+The files only predict what a member accepts, so its host tries the member's own if it refuses the configured one.
 """
 
 from collections.abc import Mapping
@@ -11,6 +12,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 from tasks.base.config.cluster import Host
+from tasks.errors import PkiError
 from tasks.machines.hosts.settings.reader import StartSettings, is_setting_true
 lazy from tasks.machines.pki.certificates import (
     certificate_sans,
@@ -18,6 +20,7 @@ lazy from tasks.machines.pki.certificates import (
     is_chain_trusted,
     parse_pem_certificates,
 )
+lazy from tasks.machines.pki.tls_files import check_tls_files
 
 #: What to do if a member accepts no certificate that we have.
 CLIENT_CERTIFICATE_REMEDY = (
@@ -31,13 +34,11 @@ class ClientChoice:
     """How to log in.
 
     Args:
-        uses_configured: Whether ``client_certificate`` is used, instead of the member's own.
-        accepts_own: Whether the member is expected to accept its own certificate.
+        uses_configured: Whether the host gets ``client_certificate``, and tries it before the member's own.
         doubt: Why the member is expected to refuse us; empty if it is not.
     """
 
     uses_configured: bool = False
-    accepts_own: bool = False
     doubt: str = ""
 
 
@@ -48,12 +49,15 @@ def list_certificate_paths(settings: StartSettings) -> tuple[str, str]:
 
 
 def read_configured_certificate(host: Host) -> bytes:
-    """Return the cluster file's client certificate in PEM; empty if there is none that is valid now."""
+    """Return the cluster file's client certificate in PEM; empty if there is none that is valid now, with its key."""
     files = host.client_certificate
-    pem = _read_file(files.cert) if files and files.key and _read_file(files.key) else b""
+    if files is None or files.cert is None or files.key is None:
+        return b""
+    pem = _read_file(files.cert)
     try:
-        chain, now = parse_pem_certificates(pem) if pem else (), datetime.now(UTC)
-    except ValueError:
+        check_tls_files(None, files.cert, files.key)
+        chain, now = parse_pem_certificates(pem), datetime.now(UTC)
+    except PkiError, ValueError:
         return b""
     return pem if all(item.not_valid_before_utc <= now < item.not_valid_after_utc for item in chain) else b""
 
@@ -89,10 +93,8 @@ def choose_client_certificate(settings: StartSettings, files: Mapping[str, bytes
         return ClientChoice(uses_configured=bool(may_ask and configured))
     objection = _find_objection(own, ca, settings) if own else ""
     uses_configured = bool(configured) and not _find_objection(configured, ca, settings)
-    if own and not objection and "ETCD_CLIENT_CRL_FILE" in settings.words:  # the configured one may be revoked
-        uses_configured = False
     if uses_configured or not objection:
-        return ClientChoice(uses_configured, accepts_own=not objection)
+        return ClientChoice(uses_configured)
     other = _find_objection(configured, ca, settings) if configured else "is not set, or not valid"
     return ClientChoice(doubt=f"the member's own certificate {own_path} {objection}, and client_certificate {other}")
 

@@ -39,7 +39,7 @@ _NOTHING_READ = _Reading(
         (
             *("etcd_checksums", "etcd_running_paths", "etcd_next_paths", "etcd_running_settings", "etcd_next_settings"),
             *("etcd_login_doubt", "etcd_has_own_tls", "etcd_pod_user", "etcd_pod_version"),
-            *("etcd_accepts_own_pair", "etcd_join_variables", "etcd_join_config"),
+            *("etcd_join_variables", "etcd_join_config"),
         ),
         "",
     )
@@ -49,14 +49,9 @@ _readings: dict[Host, _Reading] = {}
 
 def known_settings_script(host: Host) -> str:
     """Return the assignments that ``other_setup.sh`` needs. They may have secrets."""
-    pair, ca = read_configured_key_pair(host) if uses_configured_certificate(host) else ("", "")
-    values = _readings.get(host, _NOTHING_READ).values
-    return shell_assignments(**values, etcd_configured_pair=pair, etcd_configured_ca=ca)
-
-
-def uses_configured_certificate(host: Host) -> bool:
-    """Whether ``client_certificate`` was chosen for a member, when a script has last required its settings."""
-    return _readings.get(host, _NOTHING_READ).uses_configured_certificate
+    reading = _readings.get(host, _NOTHING_READ)
+    pair, ca = read_configured_key_pair(host) if reading.uses_configured_certificate else ("", "")
+    return shell_assignments(**reading.values, etcd_configured_pair=pair, etcd_configured_ca=ca)
 
 
 def read_required_settings(host: Host, code: int, stdout: bytes) -> bool:
@@ -87,7 +82,6 @@ def _read_sources(host: Host, lines: FactLines) -> _Reading:
         ),
         "etcd_running_settings": _format_paths(running),
         "etcd_next_settings": _format_paths(member.next),
-        "etcd_accepts_own_pair": "yes" if choice.accepts_own else "",
         "etcd_login_doubt": choice.doubt,
         "etcd_has_own_tls": "yes" if running and _has_self_made_certificate(running) else "",
         "etcd_pod_user": "" if member.pod_user is None else str(member.pod_user),
