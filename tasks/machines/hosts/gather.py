@@ -342,13 +342,14 @@ def _parse_settings(kind: HostKind, lines: FactLines) -> dict[str, object]:
         facts["environ"] = _select_running_settings(kind, member, lines.first_text("service_data_dir"))
     if member.next is None or member.start is None:
         return facts
-    has_variables = not {"ETCD_LISTEN_PEER_URLS", "ETCD_CONFIG_FILE"}.isdisjoint(member.start.invocation.variables)
+    given = member.start.invocation  # by the unit, even if a script starts etcd
+    has_settings = given.arguments or not {"ETCD_LISTEN_PEER_URLS", "ETCD_CONFIG_FILE"}.isdisjoint(given.variables)
     facts["planned"] = build_validated(
         PlannedSettings,
         values=member.next.values,
         used_values=member.running.values if member.running else {},
         is_exact=member.start.is_exact,
-        is_hidden=not member.start.shows_command and not has_variables,
+        is_hidden=not member.start.shows_command and not has_settings,
         problem=member.next_problem,
         settings_files=member.start.settings_files,
         config_file=member.next.config_file,

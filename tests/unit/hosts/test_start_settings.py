@@ -42,6 +42,8 @@ def read_unit(argv: str, files: Mapping[str, str], *more_lines: str) -> MemberSe
         ("/etcd", {DROP_IN: "[Unit]\nDescription=without --force-new-cluster"}, ""),
         ("/bin/flock /var/lib/etcd /bin/etcd --force-new-cluster", {}, UNIT),
         ("/bin/start-db --force-new-cluster", {}, UNIT),
+        ("/bin/start-db -config-file /etcd.yml", {"/etcd.yml": '{\r\n\t"force-new-cluster":true\r\n}'}, "/etcd.yml"),
+        ("/etcd --config-file=/etcd.yml", {"/etcd.yml": "a: &x no\nb: &x yes\nforce-new-cluster: *x"}, "/etcd.yml"),
         ("/etcd", {DROP_IN: "[Service]\nEnvironmentFile=/e/*.env", "/e/1.env": "ETCD_FORCE_NEW_CLUSTER=1"}, "/e/1.env"),
         (
             "/etcd",
@@ -67,11 +69,12 @@ def test_the_words_of_a_command_are_as_in_the_unit_file_and_have_the_specifiers_
 
 
 def test_etcd_is_found_in_the_command_of_a_shell() -> None:
-    script = "cd /var/lib/etcd && GOMAXPROCS=$(nproc) ETCD_NAME=a exec /bin/etcd --max-wals $N 2>>/log"
+    script = "cd /var/lib/etcd && GOMAXPROCS=$(nproc) ETCD_NAME=a exec /bin/etcd --max-wals $N -data-dir d 2>>/log # a"
     member = read_unit(f"/bin/bash -c {script}", {UNIT: f'[Service]\nExecStart=/bin/bash -c "{script}"', "/env": "N=3"})
     assert member.next
     assert member.start
-    assert (member.next.values, member.start.is_exact) == ({"ETCD_NAME": "a", "ETCD_MAX_WALS": "3"}, False)
+    assert member.next.values == {"ETCD_NAME": "a", "ETCD_MAX_WALS": "3", "ETCD_DATA_DIR": "/var/lib/etcd/d"}
+    assert (member.start.is_exact, member.next_problem) == (False, "")
 
 
 @pytest.mark.parametrize(
@@ -81,11 +84,14 @@ def test_etcd_is_found_in_the_command_of_a_shell() -> None:
         ("chown etcd /data; ionice -c2 etcd --force-new-cluster; echo ended", True),
         (". /etc/etcd/env; exec etcd --force-new-cluster", False),
         ("etcd --name=$UNKNOWN --force-new-cluster", False),
+        ("etcd --name=${N:-a} --force-new-cluster", False),
+        ("cd $UNKNOWN; etcd --force-new-cluster", False),
+        ("env -u N etcd --force-new-cluster", False),
         ("etcd --advertise-client-urls=http://$(hostname -i):2379 --force-new-cluster", False),
     ],
 )
 def test_what_only_a_shell_can_complete_is_unknown_but_for_force_new_cluster(script: str, shows_command: bool) -> None:
-    member = read_unit(f"/bin/sh -c {script}", {UNIT: f'[Service]\nExecStart=/bin/sh -c "{script}"'})
+    member = read_unit(f"/bin/sh -c {script}", {UNIT: f'[Service]\nExecStart=/bin/sh -c "{script}"', "/env": "N=b"})
     assert member.start
     assert (member.start.shows_command, member.find_forcing_file(), member.next_problem) == (shows_command, UNIT, "")
 

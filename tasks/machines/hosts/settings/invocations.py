@@ -5,7 +5,7 @@ import re
 import shlex
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import groupby, islice
+from itertools import groupby, islice, takewhile, zip_longest
 from pathlib import PurePosixPath
 from typing import Any
 
@@ -18,10 +18,11 @@ from tasks.machines.hosts.settings.reader import Invocation, Word
 _ASSIGNMENT = re.compile(r"([A-Za-z_][A-Za-z0-9_]*)=(.*)", re.DOTALL)
 _WHOLE_VARIABLE = re.compile(r"\$([A-Za-z_][A-Za-z0-9_]*)")
 _UNIT_VARIABLE = re.compile(r"\$\$|\$\{([A-Za-z_][A-Za-z0-9_]*)\}")
-_SHELL_EXPANSION = re.compile(r"\$\{?([A-Za-z_][A-Za-z0-9_]*)\}?|\$\([^)]*\)|`[^`]*`")
+_SHELL_EXPANSION = re.compile(r"\$(?:\{(?=\w+\}))?([A-Za-z_][A-Za-z0-9_]*)\}?|\$\{[^}]*\}|\$\([^)]*\)|`[^`]*`")
 _POD_VARIABLE = re.compile(r"\$\(([A-Za-z_][A-Za-z0-9_]*)\)")
 _SHELL_OPERATOR = re.compile(r"[;&|()]+")
 _REDIRECTION = re.compile(r"\s[0-9&]?(>>?|<)&?\s*[^\s;&|]+")
+_ENV_WITH_OPTION = re.compile(r"\benv -")  # such as -i and -u, which remove variables
 #: Stands for what only the shell knows when it starts etcd.
 _UNKNOWN = "\0"
 #: Programs that run the rest of their arguments, with the same variables.
@@ -163,21 +164,36 @@ def _find_etcd(command: Sequence[Word], variables: Mapping[str, Word], directory
         return PlannedStart(Invocation(tuple(command[1:]), variables, directory), shows_command=True, is_exact=True)
     words = _expand_shell_script(command, variables)
     for is_operator, group in groupby(words, lambda word: bool(_SHELL_OPERATOR.fullmatch(word.text))):
-        simple_command = [] if is_operator else list(group)
-        if simple_command and simple_command[0].text in (".", "source", "export", "set"):
-            break  # it may set any variable
-        index = _find_program([word.text for word in simple_command])
+        simple_command = [] if is_operator else list(takewhile(lambda word: not word.text.startswith("#"), group))
+        texts = [word.text for word in simple_command]
+        match texts:
+            case ["cd", path] if _UNKNOWN not in path:
+                directory = Invocation(directory=directory).resolve(path)
+            case ["." | "source" | "export" | "set" | "unset" | "cd", *_]:
+                break  # it may change any setting
+        index = _find_program(texts)
         if index is None:
             continue
         arguments = simple_command[index + 1 :]
         assigned = _parse_assignments((word.text for word in simple_command[:index]), simple_command[index].origin)
         settings = (*arguments, *(word for name, word in assigned.items() if name.startswith("ETCD_")))
-        if any(_UNKNOWN in word.text for word in settings):
+        if any(_UNKNOWN in word.text for word in settings) or _ENV_WITH_OPTION.search(" ".join(texts[:index])):
             break
         invocation = Invocation(tuple(arguments), {**variables, **assigned}, directory)
         return PlannedStart(invocation, shows_command=True, is_exact=False)
-    invocation = Invocation((), variables, directory)
+    invocation = Invocation(_find_config_file_flag(words), variables, directory)
     return PlannedStart(invocation, shows_command=False, is_exact=False, unread_words=tuple(words))
+
+
+def _find_config_file_flag(words: Sequence[Word]) -> tuple[Word, ...]:
+    """A script is expected to pass this flag on. Then its other flags and variables don't matter."""
+    for word, following in zip_longest(words, words[1:], fillvalue=Word(_UNKNOWN)):
+        name, has_value, value = word.text.partition("=")
+        if name in ("--config-file", "-config-file") and _UNKNOWN not in (
+            path := value if has_value else following.text
+        ):
+            return (Word(f"{name}={path}", word.origin),)
+    return ()
 
 
 def _find_program(words: Sequence[str]) -> int | None:

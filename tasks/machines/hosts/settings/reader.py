@@ -217,6 +217,12 @@ class _GoLoader(SafeLoader):
         ]
     }
 
+    def compose_node(self, parent: yaml.Node | None, index: yaml.Node | int | None) -> yaml.Node:
+        """An anchor may be defined again."""
+        if not self.check_event(yaml.AliasEvent):
+            self.anchors.pop(self.peek_event().anchor, None)  # type: ignore[no-untyped-call]
+        return super().compose_node(parent, index)
+
     def flatten_mapping(self, node: yaml.MappingNode) -> None:
         """Apply merge keys. Each key is kept once, or merges of merges could fill the memory."""
         super().flatten_mapping(node)
