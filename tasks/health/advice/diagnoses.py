@@ -165,8 +165,7 @@ _HOSTS = (
         "upgrade-refused",
         "Another tool has installed etcd 3.6 or newer, which refuses the data: it has keys of the v2 API, lists "
         "promoted members as learners, or is from etcd 3.4.",
-        "Go back to etcd 3.5, and run `bootstrap-cluster`. For v2 keys, `disaster-restore` is the other way: it drops "
-        "them.",
+        "Reinstall etcd 3.5, and run `bootstrap-cluster`. `disaster-restore` also works for v2 keys: it drops them.",
         other_tools.advise_on_refused_upgrade,
     ),
     Diagnosis(

@@ -198,7 +198,7 @@ def advise_on_refused_upgrade(evidence: Evidence) -> Advice | None:
     names, obstacle = tuple(obstacles), next(iter(obstacles.values()))
     texts = _OBSTACLE_TEXTS[obstacle]
     text = (
-        f"On {join_names(names)}, go back to etcd {NEWEST_ETCD_VERSIONS['3.5']} with the tool that has upgraded it. "
+        f"On {join_names(names)}, reinstall etcd {NEWEST_ETCD_VERSIONS['3.5']} with the tool that has upgraded it. "
         f"Before the next upgrade, {texts.preparation}"
     )
     headline = f"The new version of etcd does not start on {join_names(names)}, since the data {texts.cause}."
