@@ -297,11 +297,11 @@ class ChangesUnreadable(SnapshotDamaged):
 
     Args:
         before: Name of the last state that does not need these changes.
-        other: How to use the changes nevertheless, for the remedy.
+        other: How to use the changes nevertheless, for the remedy; empty if the command can't.
     """
 
     def __init__(self, title: Wording, before: str, other: Wording, **details: str) -> None:
-        remedy = Message(other, f"; or use the last state before these changes: {before}")
+        remedy = Message(other, "; or " if other else "", f"use the last state before these changes: {before}")
         super().__init__(title, remedy=remedy, **details)
         self.before, self.other = before, other
 

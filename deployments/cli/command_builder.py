@@ -16,6 +16,7 @@ from deployments.cli.suggestions import suggest_option
 from flows.declarations import FLOWS
 from flows.declarations.options import FlowOption, FlowOptions
 from tasks.base.config.paths import is_url
+from tasks.base.messages import offer_only
 from tasks.errors import InputError
 lazy from deployments.cli.completion import complete_member_or_snapshot
 lazy from deployments.cli.output import print_command_failure, show_progress
@@ -49,17 +50,19 @@ class CommandWithExamples(click.Command):
         try:
             return super().parse_args(ctx, args)
         except click.NoSuchOption as error:
-            flags = [flag for parameter in self.params for flag in parameter.opts]
-            if suggestion := suggest_option(error.option_name, flags):
+            if suggestion := suggest_option(error.option_name, self._list_flags()):
                 ctx.fail(f"{error.message} Did you mean {suggestion!r}?")
             raise
 
     def invoke(self, ctx: click.Context) -> NoReturn:
         """Run the command's function, and exit with the code that it returns; 0 for None."""
-        with print_failures(as_json=ctx.params.get("as_json", False)):
+        with print_failures(as_json=ctx.params.get("as_json", False)), offer_only(self._list_flags()):
             self._refuse_urls_as_paths(ctx)
             switch_to_service(ctx)
             sys.exit(super().invoke(ctx))
+
+    def _list_flags(self) -> list[str]:
+        return [flag for parameter in self.params for flag in parameter.opts]
 
     def _refuse_urls_as_paths(self, ctx: click.Context) -> None:
         """``s3://bucket`` would be the directory ``s3:/bucket`` on this machine."""

@@ -28,6 +28,7 @@ from tasks.base.config.commands import check_cluster_supports
 from tasks.base.config.current_cluster import use_cluster
 from tasks.base.config.secrets import set_secret_block_reader
 from tasks.base.local.scratch import check_scratch_option
+from tasks.base.messages import offer_only
 from tasks.base.output.artifacts import publish_blocks
 from tasks.base.output.progress import report_slow_steps
 from tasks.base.output.report import FlowFailed, Report
@@ -93,7 +94,7 @@ class DirectFlow[OptionsT: FlowOptions, ReportT: Report]:
         current_run().only_store = getattr(options, "store", "")
         current_run().unchecked_sections = list_needed_sections(options)
         current_run().can_accept_file = options.flow.name in FLOWS_THAT_ACCEPT
-        with report_slow_steps():
+        with report_slow_steps(), offer_only([flag for option in options.options() for flag in option.cli_flags]):
             try:
                 loaded_cluster = load_flow_cluster(cluster, options)
                 overview = _keep_overview_current(loaded_cluster, is_monitor=options.flow.section == "Monitor")

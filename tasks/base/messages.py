@@ -13,7 +13,7 @@ An f-string would turn a command into text too early. mypy reports that (``tools
 """
 
 import shlex
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, Protocol
@@ -25,6 +25,7 @@ lazy from pydantic_core.core_schema import CoreSchema, SerializationInfo
 NO_CLUSTER = ""
 
 _default_cluster: ContextVar[str] = ContextVar("default_cluster", default=NO_CLUSTER)
+_command_flags: ContextVar[Collection[str] | None] = ContextVar("command_flags", default=None)
 
 
 class NamedCluster(Protocol):
@@ -224,6 +225,20 @@ def join_messages(separator: str, messages: Iterable[Wording]) -> Message:
     """Join texts and messages, as ``separator.join`` joins texts."""
     parts = [part for message in messages for part in (separator, message)]
     return Message(*parts[1:])
+
+
+@contextmanager
+def offer_only(flags: Collection[str]) -> Iterator[None]:
+    """Run a command or a flow that has these options in the block; see :func:`offer`."""
+    with _command_flags.set(flags):
+        yield
+
+
+def offer(*parts: Wording) -> Message:
+    """Return advice to use options, in code that many commands run; empty if the running one lacks any of them."""
+    message, flags = Message(*parts), _command_flags.get()
+    named = (part.words[0] for part in message.parts if isinstance(part, Options))
+    return message if flags is None or all(flag in flags for flag in named) else Message()
 
 
 def list_options(*flags: str) -> Message:

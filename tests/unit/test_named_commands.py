@@ -9,10 +9,13 @@ from pathlib import Path
 
 import click
 import pytest
+from click.testing import CliRunner
 
+from deployments.cli.command_builder import CommandWithExamples
 from deployments.cli.main import main
 from tasks.base.config.current_cluster import use_cluster
 from tasks.base.messages import Command
+from tasks.data.snapshots.format.signing import verify_signed_object
 from tasks.machines.parallel import ContextThreadPool
 from tests.support.config import etcd_specs
 
@@ -133,6 +136,36 @@ def test_messages_name_only_commands_and_options_that_exist() -> None:
         for problem in (*find_unknown_names(text), *(unknown_options(text) if "\n" not in text else ()))
     ]
     assert problems == []
+
+
+def list_unconditional_options(node: ast.AST) -> Iterator[str]:
+    """The options that code names outside of :func:`tasks.base.messages.offer`."""
+    match node:
+        case ast.Call(func=ast.Name(id="offer")):
+            return
+        case ast.Call(func=ast.Name(id="Options" | "list_options"), args=[ast.Constant(value=str(flag)), *_]):
+            yield flag
+    for child in ast.iter_child_nodes(node):
+        yield from list_unconditional_options(child)
+
+
+def test_code_that_any_command_may_run_advises_an_option_only_if_the_command_has_it() -> None:
+    paths = [path for package in ("base", "data/snapshots") for path in (ROOT / "tasks" / package).rglob("*.py")]
+    options = {option for path in paths for option in list_unconditional_options(ast.parse(path.read_text()))}
+    # These only complain about a value that was given.
+    assert options == {"--scratch", "--trust-signer"}
+
+
+@pytest.mark.parametrize(("flags", "is_offered"), [(["--store"], True), (["--from"], False)])
+def test_an_error_of_a_store_advises_only_the_options_of_the_running_command(
+    flags: list[str], is_offered: bool
+) -> None:
+    def read(**_: object) -> None:
+        verify_signed_object("manifest", b"damaged", None)
+
+    result = CliRunner().invoke(CommandWithExamples("read", callback=read, params=[click.Option(flags)]))
+    assert "another snapshot" in result.stderr
+    assert ("--store" in result.stderr) == is_offered
 
 
 def test_messages_refer_to_no_page_of_the_repository() -> None:

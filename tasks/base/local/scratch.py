@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from tasks.base.local.file_locks import hold_lock_file, try_lock
-from tasks.base.messages import Message, Options
+from tasks.base.messages import Message, Options, offer
 from tasks.base.output.units import format_size
 from tasks.errors import InputError, SnapshotError
 
@@ -46,7 +46,7 @@ def local_scratch_directory(parent: Path | None = None, *, needed: int = 0) -> I
     except OSError as error:
         raise SnapshotError(
             f"no directory can be created in {parent_dir}: {error.strerror or error}",
-            remedy=Message("set TMPDIR to another directory, or ", Options("--scratch"), " if the command has it"),
+            remedy=Message("set TMPDIR to another directory", offer(", or use ", Options("--scratch"))),
         ) from error
     try:
         with hold_lock_file(scratch_dir / ".lock"):
@@ -121,9 +121,8 @@ def check_local_disk_space(directory: Path, needed_bytes: int) -> None:
             f"{directory} on this machine has {format_size(free)} free, {format_size(needed_bytes)} is needed",
             state="nothing was written there",
             remedy=Message(
-                "free up disk space there, or choose a directory on another disk (with TMPDIR, or with ",
-                Options("--scratch"),
-                ", if the command has that option)",
+                "free up disk space there, or choose a directory on another disk with TMPDIR",
+                offer(" or ", Options("--scratch")),
             ),
         )
 

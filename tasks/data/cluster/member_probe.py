@@ -289,7 +289,7 @@ def source_address_findings(cluster: Cluster, host: Host, facts: HostFacts) -> I
             text = f"connects to {peer.name} from {address}, which is not in its peer certificate"
             remedy = Message(
                 f"correct the routes of {host.name}, so that it connects from {host.peer_address}; if etcd accepts "
-                "the other address nevertheless, add or replace the member with ",
+                "the other address nevertheless, let it join with replace-member and ",
                 Options("--accept", Override.BLOCKED_PEERS),
             )
             yield Finding("error", "connectivity", text, host.name, remedy)

@@ -117,8 +117,8 @@ def _add_fallback(error: EtcdFlowsError, repository: Repository, entry: CatalogE
     """Name the last state before the damaged data in the error's remedy."""
     fallback = find_fallback(error, repository.filter_by_cluster_uuid(entry.manifest.cluster_uuid).catalogs, entry)
     if isinstance(error, ChangesUnreadable):
-        before = Options(option, fallback)
-        error.remedy = Message(error.other, "; or restore the last state before these changes: ", before)
+        before = Message("restore the last state before these changes: ", Options(option, fallback))
+        error.remedy = Message(error.other, "; or " if error.other else "", before)
     elif fallback:
         error.remedy = Message("restore the backup before it: ", Options(option, fallback))
     else:

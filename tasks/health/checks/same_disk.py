@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 from tasks.base.config.cluster import is_loopback_address
 from tasks.base.findings import Finding
 from tasks.base.host_names import format_host_names
-from tasks.base.messages import Message, Options
+from tasks.base.messages import Message, Options, offer
 from tasks.base.output.promises import BACKUP_PROMISES
 from tasks.base.overrides import Override
 from tasks.health.model import Check
@@ -48,8 +48,8 @@ def _same_disk_findings(observation: Observation, directories: list[Path]) -> It
         yield Finding.of("waived", text)
         return
     remedy = Message(
-        "add an off-site store to snapshots.stores, such as a bucket or a mounted share; for a test cluster, use ",
-        Options("--accept", Override.SAME_DISK),
+        "add an off-site store to snapshots.stores, such as a bucket or a mounted share",
+        offer("; for a test cluster, use ", Options("--accept", Override.SAME_DISK)),
     )
     yield Finding.warning(text, remedy)
 

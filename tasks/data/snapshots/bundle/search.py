@@ -10,7 +10,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 
 from tasks.base.config.backup_age import is_future_dated
-from tasks.base.messages import Message, Options
+from tasks.base.messages import Message, Options, offer
 from tasks.base.output.progress import emit
 from tasks.data.snapshots.bundle.recovery_bundle import (
     OUTDATED_CLUSTER_FILE,
@@ -109,22 +109,22 @@ def _select_newest_backup(repository: Repository, entries: Sequence[CatalogEntry
     newest = next((entry for entry in captures if entry.kind != "safety"), captures[0])
     _check_nothing_newer(repository, newest)
     if captures[0].id != newest.id:
-        choice = Options("--snapshot", captures[0].id)
-        emit("warning", Message(f"a safety snapshot is newer than {newest.id}; for its cluster file, use ", choice))
+        choice = offer("; for its cluster file, use ", Options("--snapshot", captures[0].id))
+        emit("warning", Message(f"a safety snapshot is newer than {newest.id}", choice))
     return newest
 
 
 def _check_nothing_newer(repository: Repository, newest: CatalogEntry) -> None:
     """Refuse if a store can't be read, or has any trace of a newer snapshot that no store has a usable manifest of."""
-    choice = Message("to recover the older files: ", Options("--snapshot", newest.id))
+    choice = offer("; to recover the older files: ", Options("--snapshot", newest.id))
     if repository.failed:
         title = f"store {', '.join(repository.failed)} is unavailable, and may have a newer bundle than {newest.id}"
-        remedy = Message("make the store available; ", choice)
+        remedy = Message("make the store available", choice)
         raise Refused(title, state=_OLDER_FILES_STATE, remedy=remedy).caused_by(*repository.failed.values())
     if errors := newer_bundle_errors(repository.catalogs, newest):
         remedy = Message(
-            "try another store. If another machine of yours took it, trust that machine's key, too "
-            "(with --from: a second --signer); ",
+            "try another store. If another machine of yours took it, trust that machine's key, too",
+            offer(" (with ", Options("--from"), ": a second ", Options("--signer"), ")"),
             choice,
         )
         raise Refused(errors[0].message, state=_OLDER_FILES_STATE, remedy=remedy)
@@ -145,7 +145,7 @@ def _build_unusable_bundle_error(
             remedy="only encrypted backups have bundles; take the cluster file and CA from your other backups, then "
             "create the cluster from the snapshot",
         ).caused_by(*errors)
-    remedy = Message("try another store; to recover the older files: ", Options("--snapshot", older.id))
+    remedy = Message("try another store", offer("; to recover the older files: ", Options("--snapshot", older.id)))
     return Refused(problem, state=_OLDER_FILES_STATE, remedy=remedy).caused_by(*errors)
 
 

@@ -22,7 +22,7 @@ from typing import IO, Any
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.local.scratch import check_local_disk_space
-from tasks.base.messages import NO_CLUSTER, Command, Message, Options
+from tasks.base.messages import NO_CLUSTER, Command, Message, Options, offer
 from tasks.base.output.progress import emit, report_if_slow
 from tasks.base.output.units import format_size, replace_unprintable
 from tasks.data.snapshots.database.contents import CHECKSUM_TRAILER_BYTES, SECTOR_BYTES
@@ -332,9 +332,9 @@ def _data_directory_error(name: str) -> InputError:
     return InputError(
         f"{name} has a data directory, whose database lacks the writes that are only in its write-ahead log",
         remedy=Message(
-            "unpack it, then restore the directory with ",
-            Options("--from-data-dir"),
-            ", or let `salvage` make a snapshot of it",
+            "unpack it, then ",
+            offer("restore the directory with ", Options("--from-data-dir"), ", or "),
+            "let `salvage` make a snapshot of it",
         ),
     )
 

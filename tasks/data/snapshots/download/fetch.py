@@ -22,7 +22,7 @@ from tasks.base.local.durable import rename_durably, write_back_early
 from tasks.base.local.file_locks import try_lock
 from tasks.base.local.output_files import check_name_unused
 from tasks.base.local.scratch import check_local_disk_space
-from tasks.base.messages import Message, Options
+from tasks.base.messages import Message, Options, offer
 from tasks.base.output.progress import ProgressMeter
 from tasks.base.output.units import plural, replace_unprintable
 from tasks.data.snapshots.catalog import CatalogEntry
@@ -183,9 +183,7 @@ def _read_segments(
         except (SnapshotError, StoreError) as error:
             before = entry.name.at_revision(segment.after) if segment.after > entry.manifest.revision_min else entry.id
             may_be_intact = type(error) is StoreError or isinstance(error, DecryptionError | ManifestError)
-            remedy = (error.remedy if may_be_intact else None) or Message(
-                "use another store (", Options("--store"), ")"
-            )
+            remedy = (error.remedy if may_be_intact else None) or offer("use another store (", Options("--store"), ")")
             raise ChangesUnreadable(
                 f"the changes after snapshot {before} can't be used",
                 before,
@@ -355,7 +353,7 @@ def _decode_and_write(
         if written_bytes > manifest.db_bytes:
             raise SnapshotDamaged(
                 f"{manifest.id} decompresses to more than the {manifest.db_bytes} bytes captured",
-                remedy=Message("use another copy (", Options("--store"), ") or another snapshot"),
+                remedy=Message("use ", offer("another store (", Options("--store"), "), or "), "another snapshot"),
             )
         if pending:
             pending.result()

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 
 lazy import pyrage
 
-from tasks.base.messages import Message, Options
+from tasks.base.messages import Message, Options, offer
 from tasks.data.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
 from tasks.errors import DecryptionError
 
@@ -87,5 +87,5 @@ def age_decrypt(chunks: Iterable[bytes], keys: DecryptionKeys | None, write: Byt
         raise DecryptionError(
             f"the snapshot can't be decrypted: it is damaged, truncated or extended ({error})",
             state="none of it is used",
-            remedy=Message("use another store (", Options("--store"), "), or another snapshot"),
+            remedy=Message("use ", offer("another store (", Options("--store"), "), or "), "another snapshot"),
         ) from None

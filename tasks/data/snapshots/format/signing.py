@@ -29,7 +29,7 @@ from nacl.signing import VerifyKey
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.secrets import resolve_secret
 from tasks.base.local import state_dir
-from tasks.base.messages import Command, Message, Options
+from tasks.base.messages import Command, Message, Options, offer
 from tasks.base.run import warn_once
 from tasks.errors import InputError, ManifestError
 lazy from tasks.machines.pki.certificates import private_key_to_pem
@@ -138,12 +138,12 @@ def verify_signed_object(name: str, data: bytes, trusted: str | None) -> bytes:
         _SIGNATURE_LINE_PATTERN.fullmatch(data[-SIGNATURE_LINE_BYTES:]),
     )
     if signature_line is None:
-        raise ManifestError("not signed, or damaged", remedy=_TAMPERING_REMEDY)
+        raise ManifestError("not signed, or damaged", remedy=_advise_on_tampering())
     signer = signature_line[1].decode()
     if signer not in (trusted or "").split():
         raise build_untrusted_signer_error(signer)
     if not find_trusted_signer(name, content, base64.b64decode(signature_line[2]), signer):
-        raise ManifestError("modified after the trusted key signed it", remedy=_TAMPERING_REMEDY)
+        raise ManifestError("modified after the trusted key signed it", remedy=_advise_on_tampering())
     return content
 
 
@@ -180,9 +180,9 @@ def _signed_message(name: str, content: bytes) -> bytes:
     return f"etcd-flows {name}\n".encode() + content
 
 
-_TAMPERING_REMEDY = Message(
-    "use another store (", Options("--store"), ") or another snapshot, and find out who changed this one"
-)
+def _advise_on_tampering() -> Message:
+    other_store = offer("another store (", Options("--store"), "), or ")
+    return Message("use ", other_store, "another snapshot, and find out who changed this one")
 
 
 def ensure_signing_key(cluster: Cluster) -> SigningKey:

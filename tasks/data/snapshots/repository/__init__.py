@@ -19,7 +19,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.config.setting_history import SettingHistory
 from tasks.base.copy_id import is_name_of_snapshot
 from tasks.base.local.user import describe_local_user
-from tasks.base.messages import Message, Options
+from tasks.base.messages import Message, Options, offer
 from tasks.base.output.progress import emit, report_if_slow
 from tasks.base.run import current_run
 from tasks.data.snapshots.bundle.current_file import read_newest_manifests
@@ -491,11 +491,8 @@ class Repository:
         if not problems or not available:
             return None
         names, best = ", ".join(problems), max(available, key=newest_stored_time).store
-        remedy = Message(
-            join_remedies(problems.values()),
-            f"; if {names} is permanently lost, or new and empty, use only {best}: add ",
-            Options("--store", best),
-        )
+        if_lost = f"; if {names} is permanently lost, or new and empty, use only {best}: add "
+        remedy = Message(join_remedies(problems.values()), offer(if_lost, Options("--store", best)))
         title = f"store {names} is unavailable, and may have newer data"
         return Refused(title, remedy=remedy).caused_by(*problems.values())
 

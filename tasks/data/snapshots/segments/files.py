@@ -26,7 +26,7 @@ from hashlib import sha256
 from itertools import pairwise
 from pathlib import Path
 
-from tasks.base.messages import Message, Options
+from tasks.base.messages import Message, Options, offer
 from tasks.data.snapshots.database.bolt_file import BoltItem
 from tasks.data.snapshots.database.contents import REVISION_KEY_STRUCT
 from tasks.data.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
@@ -330,7 +330,7 @@ def _segment_damaged_error(segment: ChangeSegment, problem: str) -> SnapshotDama
     return SnapshotDamaged(
         f"{segment.key} in {segment.store} {problem}",
         state="it was only read",
-        remedy=Message("use another store (", Options("--store"), "), or an earlier point in time"),
+        remedy=Message("use ", offer("another store (", Options("--store"), "), or "), "an earlier point in time"),
     )
 
 

@@ -8,7 +8,7 @@ from functools import partial
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.current_cluster import get_current_cluster
 from tasks.base.local.state_dir import cluster_state_dir
-from tasks.base.messages import NO_COMMAND, Command, Message, Options
+from tasks.base.messages import NO_COMMAND, Command
 from tasks.data.snapshots.stores.base import SnapshotStore, unresponsive_store_error
 from tasks.data.snapshots.stores.kinds import create_store_client
 from tasks.errors import InputError, StoreError
@@ -44,7 +44,7 @@ def check_store_names(stores: Collection[str], names: Iterable[str]) -> None:
         if name not in stores:
             raise InputError(
                 f"the cluster file has no store {name[:60]!r}; it has {', '.join(stores)}",
-                remedy=Message("use one of these with ", Options("--store")),
+                remedy="use one of these",
             )
 
 
