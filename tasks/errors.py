@@ -170,6 +170,17 @@ class LockHeld(Refused):
     flow = ""  # the flow of that run, if known
 
 
+class UnusableNewerData(Refused):
+    """A store has, or had, data that may be newer than the newest which can be used."""
+
+    store = ""
+
+    def in_store(self, name: str) -> Self:
+        """Set the name of that store, and return this error."""
+        self.store = name
+        return self
+
+
 class HostError(EtcdFlowsError):
     """Something failed on one host, or on the connection to it."""
 

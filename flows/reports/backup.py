@@ -6,12 +6,12 @@ from typing import Literal
 from pydantic import SkipValidation
 
 from flows.reports.common import PlanModel
+from tasks.base.config.snapshots import SAFETY_SNAPSHOT_KEEP_DAYS
 from tasks.base.copy_id import shorten_snapshot_id
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.blocks import Block, Headline, Notes, Table, Text, Tone
 from tasks.base.output.report import RenderOnly, Report, ReportPart, Seconds
 from tasks.base.output.units import format_duration, format_size
-from tasks.data.copies import KEPT_FOR_ITS_REASON
 from tasks.data.retention import describe_removed
 from tasks.data.snapshots import CompletedBackup, Manifest, VerificationLevel
 from tasks.health.checks.keys import decryption_findings
@@ -162,7 +162,8 @@ class BackupReport(Report):
         yield Text(f"revision {revision}, database {database_size}, etcd {manifest.etcd_version}", indent=2)
         yield Text(f"read from {manifest.source} ({self.completed.source.why}), which took {read_time}", indent=2)
         if manifest.kind == "manual" and manifest.reason:
-            yield Text(f"{KEPT_FOR_ITS_REASON}, unless a store's max_age is shorter", indent=2)
+            kept = f"taken with a reason, kept for {SAFETY_SNAPSHOT_KEEP_DAYS} days"
+            yield Text(f"{kept}, unless a store's max_age is shorter", indent=2)
         for name, removed_ids in self.removed.items():
             yield Text(f"{name}: removed {describe_removed(removed_ids)}", indent=2)
         yield Notes(manifest.notes, label="note")

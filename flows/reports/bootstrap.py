@@ -5,7 +5,6 @@ from collections.abc import Iterable, Iterator
 from pydantic import Field
 
 from flows.reports.common import MemberModel, PlanModel, PlannedReport, render_members
-from flows.reports.loss import LossModel
 from flows.reports.restore import render_failed_hooks
 from tasks.base.config.cluster import Cluster
 from tasks.base.findings import Finding, worst_finding_level
@@ -18,7 +17,7 @@ from tasks.base.run import task
 from tasks.data.cluster.facts import gather_certificate_facts
 from tasks.data.cluster.member_status import require_healthy_members
 from tasks.data.cluster.state import ClusterState
-from tasks.data.copies import Loss
+from tasks.data.copies import Loss, LossModel
 from tasks.health.preflight import add_waiver_notes
 from tasks.machines.plans.model import Outcome, Plan
 from tasks.operations.monitoring.targets import update_prometheus_targets

@@ -8,7 +8,6 @@ from pydantic import Field
 from flows.declarations.backups import DisasterRestore
 from flows.declarations.clusters import BootstrapCluster
 from flows.reports.common import MemberModel, PhaseTiming, PlanModel, PlannedReport, render_members, render_timings
-from flows.reports.loss import LossModel
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import NO_COMMAND, Command, Message, Wording
 from tasks.base.output.blocks import Block, CommandLine, Headline, LabelledLines, Notes, Text
@@ -20,13 +19,13 @@ from tasks.base.run import task
 from tasks.data.cluster.facts import gather_certificate_facts
 from tasks.data.cluster.member_status import require_healthy_members
 from tasks.data.cluster.state import ClusterState
-from tasks.data.copies import Loss
+from tasks.data.copies import Loss, LossModel
 from tasks.data.kubernetes.api_server import API_SERVER_LOG, find_api_servers, find_failing_api_servers
 from tasks.errors import EtcdFlowsError
 from tasks.machines.plans.model import Outcome, Plan, make_plan
 from tasks.machines.timelines.record import Timeline, timeline_start_time
 from tasks.operations.restore.model import Milestone, Restore
-from tasks.operations.restore.previous_data import compute_final_loss
+from tasks.operations.restore.previous_data import compute_final_loss, compute_planned_loss
 from tasks.operations.restore.repetition import find_timeline_restored_from
 from tasks.operations.restore.summary import describe_restored_data
 
@@ -260,7 +259,7 @@ def _report_plan(restore: Restore, plan: Plan, command: Command) -> RestoreRepor
     return RestoreReport(
         plan=PlanModel.from_plan(plan),
         applied=False,
-        loss=LossModel.from_plan(restore),
+        loss=None if restore.request.clone else LossModel.from_loss(compute_planned_loss(restore)),
         cluster_argument=restore.cluster.cli_argument,
         apply_command=command,
     )

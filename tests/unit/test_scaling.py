@@ -16,10 +16,11 @@ from tasks.data.copies.change_retention import find_segments_before_base
 from tasks.data.copies.latest import find_latest_stored_state
 from tasks.data.snapshots import Catalog, CatalogEntry, ChangeSegment
 from tasks.data.snapshots.catalog.status import BackupStatus
-from tasks.data.snapshots.database import DatabaseContents, DatabaseLease
+from tasks.data.snapshots.database import DatabaseContents
 from tasks.data.snapshots.repository import newest_stored_time
 from tasks.data.snapshots.segments.chains import SegmentIndex
 from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.machines.etcd.members import GrantedLease
 from tasks.operations.backup.resume_point import find_outdated_base_snapshot, find_resume_point
 from tasks.operations.backup.snapshot_tables import summarize_catalog
 from tasks.operations.restore.contents import REVOKED_TTL_BY_LEASE_OPTION, snapshot_contents_notes
@@ -33,7 +34,7 @@ TIMES = 8
 
 
 def leases(count: int) -> Callable[[], object]:
-    database_leases = tuple(DatabaseLease(f"{n:x}", 30 if n % 2 else 90_000, (b"/a/%d" % n,)) for n in range(count))
+    database_leases = tuple(GrantedLease(f"{n:x}", 30 if n % 2 else 90_000, (b"/a/%d" % n,)) for n in range(count))
     contents = DatabaseContents(200, 200, 0, count, database_leases, (), False, (), (), "3.6", 5, 2, ("a",))
     return partial(
         snapshot_contents_notes,

@@ -32,6 +32,8 @@ from tasks.errors import InputError, UploadWithheld
 
 #: Changes are stored at least this often.
 MAX_SEGMENT_INTERVAL = timedelta(minutes=1)
+#: How long to keep a safety snapshot: by then, daily work has shown whether the restore was the right one.
+SAFETY_SNAPSHOT_KEEP_DAYS = 30
 
 
 def validate_key_prefix(value: str) -> str:

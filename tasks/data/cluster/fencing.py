@@ -14,8 +14,8 @@ from urllib.parse import urlsplit
 from tasks.base.config.cluster import Cluster, is_loopback_address
 from tasks.base.messages import Message, Options
 from tasks.base.overrides import Override
-from tasks.data.snapshots import ManifestMember
 from tasks.errors import Refused
+from tasks.machines.etcd.members import ManifestMember
 from tasks.machines.pki.client import create_tls_context
 
 _CONNECT_TIMEOUT_SECONDS = 3.0

@@ -17,12 +17,12 @@ from tasks.base.config.recovery_target import parse_recovery_target
 from tasks.base.local.scratch import local_scratch_directory
 from tasks.base.messages import Command, Message, Wording
 from tasks.data.snapshots import CatalogEntry, Repository
-from tasks.data.snapshots.database import DatabaseLease
 from tasks.errors import HostError, InputError, TransientHostError
 from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.etcd.errors import HistoryCompacted
 from tasks.machines.etcd.failover import MemberClients
 from tasks.machines.etcd.key_ranges import prefix_range_end
+from tasks.machines.etcd.members import GrantedLease
 from tasks.machines.etcd.rpc import KeyPage, KeyValue
 from tasks.machines.etcd.startup import MEMBER_DISK_OVERHEAD_BYTES
 from tasks.machines.releases.etcd_tools import ensure_local_etcd_binaries, release_for_snapshot
@@ -52,7 +52,7 @@ class Keyspace:
     notes: tuple[Wording, ...] = ()  # shown before it is restored
     member: EtcdClient | None = field(default=None, repr=False)  # the temporary member that serves a snapshot
     # The leases of a snapshot, if they were asked for.
-    leases: tuple[DatabaseLease, ...] = field(default=(), repr=False)
+    leases: tuple[GrantedLease, ...] = field(default=(), repr=False)
 
     @property
     def endpoint(self) -> str:

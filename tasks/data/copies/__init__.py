@@ -25,6 +25,7 @@ The decisions
     * :mod:`.select_source`, :mod:`.snapshot_source`: **how it gets that copy, and what happens if it is damaged.**
     * :mod:`.last_writes`: whether the end of a member's log is restored, too.
     * :mod:`.restored_data`, :mod:`.common_revision`, :mod:`.loss`: **which writes a restore loses.**
+    * :mod:`.loss_text`, :mod:`.loss_report`: that in words, and as JSON.
     * :mod:`.previous_dirs`: which of the directories that a restore has replaced are stored.
     * :mod:`.missing_data`, :mod:`.new_backup`: whether the cluster, or a new backup, has all data that counts.
     * :mod:`.old_directories`: what happens to the data of a member that is rebuilt, and to a directory that is deleted.
@@ -34,16 +35,8 @@ The evidence for these rules is in design.md#inventory, #hashes.
 
 lazy from tasks.data.copies.data_copy import DataCopy
 lazy from tasks.data.copies.latest import assess_newest_backup, find_snapshot, select_stored_state
-lazy from tasks.data.copies.loss import (
-    AuthLoss,
-    LoggedWrites,
-    LogObstacle,
-    Loss,
-    PreviousHistory,
-    RestoredOrigin,
-    UnreadCopy,
-    UnreadReason,
-)
+lazy from tasks.data.copies.loss import Loss
+lazy from tasks.data.copies.loss_report import LossModel
 lazy from tasks.data.copies.lost_keys import LostKeys, list_reported_lost_keys
 lazy from tasks.data.copies.missing_data import (
     ClusterComparison,
@@ -52,57 +45,36 @@ lazy from tasks.data.copies.missing_data import (
     list_pin_reminders,
 )
 lazy from tasks.data.copies.new_backup import BackupComparison, compare_new_backup
-lazy from tasks.data.copies.old_directories import (
-    find_prepared_heads,
-    is_directory_stored,
-    preserve_given_up_dir,
-    preserve_rebuilt_member,
-)
+lazy from tasks.data.copies.old_directories import OldDirectories
 lazy from tasks.data.copies.previous_dirs import Replacement
 lazy from tasks.data.copies.restore_source import RestoreSource, SnapshotChoice
-lazy from tasks.data.copies.retention_rules import (
-    KEPT_FOR_ITS_REASON,
-    SAFETY_SNAPSHOT_KEEP_DAYS,
-    RetentionDecision,
-    RetentionDecisions,
-)
+lazy from tasks.data.copies.retention_rules import RetentionDecision, RetentionDecisions
 lazy from tasks.data.copies.select_source import select_restore_source
 lazy from tasks.data.copies.snapshot_source import fetch_source
 lazy from tasks.data.copies.survey import CopySurvey
 
 __all__ = [
-    "KEPT_FOR_ITS_REASON",
-    "SAFETY_SNAPSHOT_KEEP_DAYS",
-    "AuthLoss",
     "BackupComparison",
     "ClusterComparison",
     "CopySurvey",
     "DataCopy",
-    "LogObstacle",
-    "LoggedWrites",
     "Loss",
+    "LossModel",
     "LostKeys",
     "MissingData",
-    "PreviousHistory",
+    "OldDirectories",
     "Replacement",
     "RestoreSource",
-    "RestoredOrigin",
     "RetentionDecision",
     "RetentionDecisions",
     "SnapshotChoice",
-    "UnreadCopy",
-    "UnreadReason",
     "assess_newest_backup",
     "compare_new_backup",
     "compare_serving_cluster",
     "fetch_source",
-    "find_prepared_heads",
     "find_snapshot",
-    "is_directory_stored",
     "list_pin_reminders",
     "list_reported_lost_keys",
-    "preserve_given_up_dir",
-    "preserve_rebuilt_member",
     "select_restore_source",
     "select_stored_state",
 ]

@@ -20,7 +20,6 @@ from tasks.data.copies.stored_copies import list_stored_copies
 from tasks.data.snapshots.catalog import (
     Catalog,
     CatalogEntry,
-    UnusableNewerData,
     check_nothing_newer_deleted,
     find_named_snapshot,
     newer_data_errors,
@@ -28,7 +27,7 @@ from tasks.data.snapshots.catalog import (
 )
 from tasks.data.snapshots.format.manifest import CORRUPT_ALARM_NOTE
 from tasks.data.snapshots.repository import Repository
-from tasks.errors import EtcdFlowsError, Refused, join_remedies
+from tasks.errors import EtcdFlowsError, Refused, UnusableNewerData, join_remedies
 
 _RESTORE_BY_ID_HINT = "restore it by its id if you need its data"
 #: Kinds that are restored only by their id, and why.

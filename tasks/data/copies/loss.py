@@ -1,7 +1,7 @@
 """What a restore loses, as one value: what was seen of the other copies, and what follows from that. Pure.
 
 The plan has it as far as it is known before the restore. The report has it again, once the previous data was read and
-stored. :mod:`tasks.operations.restore.loss_text` puts it into words.
+stored. :mod:`.loss_text` puts it into words.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -11,9 +11,10 @@ from typing import Literal, NamedTuple
 
 from tasks.base.copy_id import CopyId
 from tasks.data.copies.data_copy import DataCopy
-from tasks.data.snapshots.database.contents import DatabaseLease
 from tasks.data.snapshots.database.file import DataDirProblem
 from tasks.data.snapshots.replay.log_tail import LoggedChange
+from tasks.machines.etcd.members import GrantedLease
+from tasks.machines.etcd.users import AuthLoss
 
 UnreadReason = Literal[
     "unreachable", "no-data", "outdated", DataDirProblem, "not-read", "log-not-read", "store", "unusable"
@@ -22,8 +23,6 @@ UnreadReason = Literal[
 LogObstacle = Literal[
     "overtaken", "other-data", "later-data", "unread-copy", "other-entries", "gap", "no-database", "replay-failed"
 ]
-#: ``turned-off``: authentication was enabled. ``reverted``: changes of users or roles are lost; ``unknown``: maybe.
-AuthLoss = Literal["turned-off", "reverted", "unknown"]
 
 
 class UnreadCopy(NamedTuple):
@@ -123,7 +122,7 @@ class RestoredOrigin(NamedTuple):
     name: str = ""
     snapshot: str = ""
     time: float | None = None
-    dropped_leases: tuple[DatabaseLease, ...] = ()
+    dropped_leases: tuple[GrantedLease, ...] = ()
     auth_loss: AuthLoss | None = None
 
 
@@ -181,6 +180,10 @@ class Loss:
             compared=(*compared, *(copy for copy in self.compared if copy.name not in replaced_names)),
             unread=(*(copy for copy in self.unread if copy.name not in read_names), *unread),
         )
+
+    def with_unreachable(self, directories: Iterable[CopyId]) -> Loss:
+        """Return it after the hosts of these directories were lost."""
+        return self.updated_with((), [UnreadCopy(directory, "unreachable") for directory in directories])
 
     def group_equal_members(self, directories: Iterable[CopyId]) -> list[list[CopyId]]:
         """Group the directories of members that were equal before the restore; each other one is alone.

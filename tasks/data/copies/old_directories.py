@@ -14,7 +14,7 @@ has another id         is a head. If the cluster contains it nevertheless, it is
 =====================  ==============================================================================================
 
 prune-data-dirs deletes a directory only if it is no head (:class:`~.survey.CopySurvey`), and stores it first unless a
-verified snapshot contains it (:func:`is_directory_stored`).
+verified snapshot contains it (:meth:`OldDirectories.is_stored`).
 """
 
 import time
@@ -25,7 +25,7 @@ from datetime import UTC, datetime
 
 from tasks.base.copy_id import CopyId
 from tasks.base.local.scratch import local_scratch_directory
-from tasks.base.messages import Message
+from tasks.base.messages import Command, Message
 from tasks.base.output.progress import emit
 from tasks.data.cluster.state import ClusterState
 from tasks.data.copies.containment import Containment, Purpose, are_comparable, compare_copies, contains, is_enough
@@ -33,6 +33,7 @@ from tasks.data.copies.data_copy import DataCopy, Difference
 from tasks.data.copies.hash_readers import read_comparable_hash
 from tasks.data.copies.host_copies import RunningMembers, describe_members, describe_read_data_dir, read_running_members
 from tasks.data.copies.marks import make_difference_mark, make_uncompared_pin_mark
+from tasks.data.copies.missing_data import MissingData
 from tasks.data.copies.preserve import preserve_database
 from tasks.data.copies.stored_copies import describe_entry, list_stored_copies
 from tasks.data.copies.survey import CopySurvey
@@ -40,7 +41,7 @@ from tasks.data.snapshots.capture.data_dir_reader import DataDirReader
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry, find_named_snapshot
 from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.repository import open_repository
-from tasks.errors import EtcdFlowsError, InputError, SnapshotDamaged, StoreError, raise_if_errors
+from tasks.errors import EtcdFlowsError, InputError, Refused, SnapshotDamaged, StoreError, raise_if_errors
 from tasks.machines.install.identity import find_cluster_uuid
 from tasks.machines.plans.model import PreviousDataVerdict, StoredDataDir
 
@@ -87,40 +88,75 @@ class _RebuiltMember:
         return self.result == Containment.DIVERGED and self.is_of_cluster and self.is_listed and has_majority
 
 
-def preserve_given_up_dir(state: ClusterState, name: CopyId) -> StoredDataDir:
-    """Store a directory that no longer counts, so that it can be removed. Its snapshot stays out of the inventory.
+@dataclass(frozen=True)
+class OldDirectories:
+    """Decides about data directories that are no longer used, and stores their data."""
 
-    Raises:
-        EtcdFlowsError: It can't be read or stored.
-    """
-    with local_scratch_directory() as scratch:
-        database = DataDirReader(state.cluster, state.facts, scratch).read(name)
-        database = replace(
-            database, timeline=None, facts=database.facts and replace(database.facts, origin_cluster_id="")
-        )
-        return StoredDataDir(preserve_database(state, database, _REASON.format(name)))
+    state: ClusterState
 
+    def preserve_rebuilt_member(self, name: CopyId, diverged_members: Collection[str]) -> StoredDataDir:
+        """Compare the data of a stopped member with the cluster's, store it, and record the result.
 
-def preserve_rebuilt_member(state: ClusterState, name: CopyId, diverged_members: Collection[str]) -> StoredDataDir:
-    """Compare the data of a stopped member with the cluster's, store it, and record the result.
+        Damaged data can't be stored, and stays where it is.
 
-    Damaged data can't be stored, and stays where it is.
+        Args:
+            diverged_members: The members that were seen to differ from the majority; by now, that revision may be
+                compacted.
 
-    Args:
-        diverged_members: The members that were seen to differ from the majority; by now, that revision may be
-            compacted.
+        Raises:
+            EtcdFlowsError: It can't be stored, and the cluster may lack its writes; or the result can't be recorded.
+        """
+        with local_scratch_directory() as scratch:
+            try:
+                read_dir = DataDirReader(self.state.cluster, self.state.facts, scratch).read(name)
+            except (InputError, SnapshotDamaged) as error:
+                text = f"its data can't be read, and stays in {name.path}: "
+                emit("warning", Message(text, error.message), host=name.host)
+                return StoredDataDir()
+            return _compare_and_store(self.state, read_dir, diverged_members)
 
-    Raises:
-        EtcdFlowsError: It can't be stored, and the cluster may lack its writes; or the result can't be recorded.
-    """
-    with local_scratch_directory() as scratch:
-        try:
-            read_dir = DataDirReader(state.cluster, state.facts, scratch).read(name)
-        except (InputError, SnapshotDamaged) as error:
-            text = f"its data can't be read, and stays in {name.path}: "
-            emit("warning", Message(text, error.message), host=name.host)
-            return StoredDataDir()
-        return _compare_and_store(state, read_dir, diverged_members)
+    def preserve_given_up(self, name: CopyId) -> StoredDataDir:
+        """Store a directory that no longer counts, so that it can be removed. Its snapshot stays out of the inventory.
+
+        Raises:
+            EtcdFlowsError: It can't be read or stored.
+        """
+        with local_scratch_directory() as scratch:
+            database = DataDirReader(self.state.cluster, self.state.facts, scratch).read(name)
+            database = replace(
+                database, timeline=None, facts=database.facts and replace(database.facts, origin_cluster_id="")
+            )
+            return StoredDataDir(preserve_database(self.state, database, _REASON.format(name)))
+
+    def find_prepared_heads(self, host_name: str) -> set[str]:
+        """Return the paths of a host's prepared directories that have writes which no other copy on the hosts has. Pure.
+
+        No store is read, so a snapshot may have these writes. prune-data-dirs finds that out.
+        """
+        state = self.state
+        copies = describe_members(state, state.statuses, state.views, time.time())
+        heads = CopySurvey(state.cluster, (), RunningMembers({}, state.statuses, copies), state).take_inventory().heads
+        return {head.name.path for head in heads if head.kind == "prepared" and head.host == host_name}
+
+    def check_no_head_among(self, names: Collection[CopyId], catalogs: Sequence[Catalog]) -> None:
+        """Refuse while one of these directories has writes that are nowhere else, and that nobody has given up."""
+        if heads := [
+            head for head in CopySurvey.start(self.state, catalogs).find_heads_on_hosts() if head.name in names
+        ]:
+            remedy = Command("check-cluster", cluster=self.state.cluster)
+            raise Refused(MissingData(tuple(heads)).description, remedy=remedy)
+
+    @staticmethod
+    def is_stored(name: CopyId, last_written: float, entries: Iterable[CatalogEntry]) -> bool:
+        """Whether a directory that is not in use may be deleted without being stored again. Pure.
+
+        Args:
+            name: ``HOST:PATH``.
+            last_written: Unix time of the last write to it.
+        """
+        directory = DataCopy(name, "directory", "", 0, 0, last_written, supersedable_since=last_written)
+        snapshots = (describe_entry(entry) for entry in entries if entry.verified and not entry.invalid_reason)
+        return any(contains(snapshot, directory, Purpose.SKIP_STORING) for snapshot in snapshots)
 
 
 def _compare_and_store(state: ClusterState, read_dir: Database, diverged_members: Collection[str]) -> StoredDataDir:
@@ -214,25 +250,3 @@ def _read_peers(state: ClusterState, names: Collection[str]) -> RunningMembers:
     """Ask the members with these names. The flow has verified that they have the same data."""
     peer_state = replace(state, facts={name: facts for name, facts in state.facts.items() if name in names})
     return replace(read_running_members(state.cluster, peer_state, state.views), do_members_agree=True)
-
-
-def find_prepared_heads(state: ClusterState, host_name: str) -> set[str]:
-    """Return the paths of a host's prepared directories that have writes which no other copy on the hosts has. Pure.
-
-    No store is read, so a snapshot may have these writes. prune-data-dirs finds that out.
-    """
-    copies = describe_members(state, state.statuses, state.views, time.time())
-    heads = CopySurvey(state.cluster, (), RunningMembers({}, state.statuses, copies), state).take_inventory().heads
-    return {head.name.path for head in heads if head.kind == "prepared" and head.host == host_name}
-
-
-def is_directory_stored(name: CopyId, last_written: float, entries: Iterable[CatalogEntry]) -> bool:
-    """Whether a directory that is not in use may be deleted without being stored again. Pure.
-
-    Args:
-        name: ``HOST:PATH``.
-        last_written: Unix time of the last write to it.
-    """
-    directory = DataCopy(name, "directory", "", 0, 0, last_written, supersedable_since=last_written)
-    snapshots = (describe_entry(entry) for entry in entries if entry.verified and not entry.invalid_reason)
-    return any(contains(snapshot, directory, Purpose.SKIP_STORING) for snapshot in snapshots)

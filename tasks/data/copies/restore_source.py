@@ -13,9 +13,11 @@ from tasks.data.cluster.state import ClusterState
 from tasks.data.copies.last_writes import LastWrites
 from tasks.data.copies.loss import LoggedWrites, Loss, UnreadCopy, UnreadReason
 from tasks.data.copies.restored_data import compare_named_source
-from tasks.data.snapshots.catalog import Catalog, UnusableNewerData
+from tasks.data.snapshots.catalog import Catalog
 from tasks.data.snapshots.database import Database, DatabaseContents
-from tasks.data.snapshots.format.manifest import ManifestMember, SnapshotKind
+from tasks.data.snapshots.format.manifest import SnapshotKind
+from tasks.errors import UnusableNewerData
+from tasks.machines.etcd.members import ManifestMember
 from tasks.machines.timelines.record import TimelineSource
 lazy from tasks.data.copies.preserve import preserve_database
 

@@ -42,14 +42,12 @@ from itertools import groupby, islice, pairwise
 from typing import Literal
 
 from tasks.base.config.backup_age import is_future_dated
-from tasks.base.config.snapshots import RetentionSettings
+from tasks.base.config.snapshots import SAFETY_SNAPSHOT_KEEP_DAYS, RetentionSettings
 from tasks.base.messages import Message, Options, Wording
 from tasks.base.output.units import format_duration, plural
 from tasks.data.snapshots.format.manifest import IMPORTED_KINDS, SnapshotKind
 
-#: How long to keep a safety snapshot: by then, daily work has shown whether the restore was the right one.
-SAFETY_SNAPSHOT_KEEP_DAYS = 30
-KEPT_FOR_ITS_REASON = f"taken with a reason, kept for {plural(SAFETY_SNAPSHOT_KEEP_DAYS, 'day')}"
+_KEPT_FOR_ITS_REASON = f"taken with a reason, kept for {plural(SAFETY_SNAPSHOT_KEEP_DAYS, 'day')}"
 #: How long to keep the result of the last drill: until a quarterly drill has been overdue for a while.
 DRILL_RESULT_KEEP_DAYS = 150
 #: Time before the newest snapshot for which hourly ones are kept, if the cluster file sets no number: with frequent
@@ -187,7 +185,7 @@ def _snapshots_kept_by_rules(
     for candidate in regular:
         is_recent = now - candidate.taken_at <= timedelta(days=SAFETY_SNAPSHOT_KEEP_DAYS)
         if candidate.kind == "manual" and candidate.has_reason and is_recent:
-            reasons_by_id.setdefault(candidate.id, []).append(KEPT_FOR_ITS_REASON)
+            reasons_by_id.setdefault(candidate.id, []).append(_KEPT_FOR_ITS_REASON)
     for candidate, reason in _kept_by_time(regular, settings):
         reasons_by_id.setdefault(candidate.id, []).append(reason)
     day_before = [

@@ -30,7 +30,6 @@ from tasks.data.snapshots.catalog import Catalog, CatalogEntry, newer_data_error
 from tasks.data.snapshots.database import Database
 from tasks.data.snapshots.database.file import read_file_pieces
 from tasks.data.snapshots.database.unpacking import is_packed_file, unpack_snapshot_file
-from tasks.data.snapshots.format.manifest import ManifestMember
 from tasks.data.snapshots.repository import Repository, open_repository
 from tasks.errors import (
     ChangesUnreadable,
@@ -42,6 +41,7 @@ from tasks.errors import (
     StoreCorrupt,
     join_remedies,
 )
+from tasks.machines.etcd.members import ManifestMember
 
 
 def fetch_source(

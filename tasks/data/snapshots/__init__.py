@@ -19,10 +19,10 @@ lazy from tasks.data.snapshots.capture.member import open_snapshot_capture
 lazy from tasks.data.snapshots.capture.segment_backlog import SegmentWriter
 lazy from tasks.data.snapshots.capture.tasks import save_snapshot, take_snapshot
 lazy from tasks.data.snapshots.capture.upload import BackupRequest, CompletedBackup, StoredSnapshot
-lazy from tasks.data.snapshots.catalog import Catalog, CatalogEntry, CatalogState, IgnoredManifest, UnusableNewerData
+lazy from tasks.data.snapshots.catalog import Catalog, CatalogEntry, CatalogState, IgnoredManifest
 lazy from tasks.data.snapshots.download.store_copy import StoreCopy
 lazy from tasks.data.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
-lazy from tasks.data.snapshots.format.manifest import Manifest, ManifestMember, SnapshotKind
+lazy from tasks.data.snapshots.format.manifest import Manifest, SnapshotKind
 lazy from tasks.data.snapshots.format.marks import VerificationLevel, VerifiedContents
 lazy from tasks.data.snapshots.keyring import Keyring
 lazy from tasks.data.snapshots.repository import Repository, open_repository, open_stored_database
@@ -44,7 +44,6 @@ __all__ = [
     "IgnoredManifest",
     "Keyring",
     "Manifest",
-    "ManifestMember",
     "RecoveryBundle",
     "Repository",
     "SegmentContents",
@@ -55,7 +54,6 @@ __all__ = [
     "StorePhase",
     "StoreResults",
     "StoredSnapshot",
-    "UnusableNewerData",
     "VerificationLevel",
     "VerifiedContents",
     "advise_on_outdated_file",

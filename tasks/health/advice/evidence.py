@@ -18,11 +18,10 @@ from tasks.data.cluster.state import ClusterState
 from tasks.data.copies import DataCopy, MissingData
 from tasks.data.kubernetes.api_server import ApiServerStatus
 from tasks.data.kubernetes.certificates import NodeCertificates
-from tasks.data.snapshots import ManifestMember
 from tasks.errors import EtcdFlowsError
 from tasks.health.advice.failed_runs import FailedRun
 from tasks.machines.etcd.errors import LoginFailed, LoginTimedOut, QuorumMissing
-from tasks.machines.etcd.members import Alarm, ClusterView, MemberListEntry, parse_alarms
+from tasks.machines.etcd.members import Alarm, ClusterView, ManifestMember, MemberListEntry, parse_alarms
 from tasks.machines.install.unmanaged import DatabaseLocked
 from tasks.machines.timelines import rules
 

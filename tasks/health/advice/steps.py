@@ -11,8 +11,7 @@ from tasks.base.overrides import Override
 from tasks.data.cluster.member_ids import find_unstarted_founders
 from tasks.data.cluster.quorum import Quorum
 from tasks.data.cluster.state import ClusterState
-from tasks.data.snapshots import UnusableNewerData
-from tasks.errors import EtcdFlowsError, StoreElsewhere, join_remedies
+from tasks.errors import EtcdFlowsError, StoreElsewhere, UnusableNewerData, join_remedies
 from tasks.health.advice.evidence import Evidence, NewestBackup
 from tasks.health.advice.model import Advice
 

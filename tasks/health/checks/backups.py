@@ -12,8 +12,8 @@ from tasks.base.output.promises import CAN_BE_RESTORED, HAS_DATA, IS_BACKED_UP
 from tasks.base.output.units import format_time
 from tasks.base.run import task
 from tasks.data.copies import ClusterComparison, list_pin_reminders, list_reported_lost_keys
-from tasks.data.snapshots import Catalog, Keyring, UnusableNewerData
-from tasks.errors import EtcdFlowsError, Refused, StoreElsewhere, join_reasons, join_remedies
+from tasks.data.snapshots import Catalog, Keyring
+from tasks.errors import EtcdFlowsError, Refused, StoreElsewhere, UnusableNewerData, join_reasons, join_remedies
 from tasks.health.advice.evidence import NewestBackup
 from tasks.health.advice.live import compare_with_heads
 from tasks.health.advice.model import Advice

@@ -3,7 +3,7 @@
 import posixpath
 import re
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
@@ -102,6 +102,25 @@ class MemberListEntry:
     def dialable_client_urls(self) -> tuple[str, ...]:
         """Its client URLs as another machine can use them; see :func:`select_dialable_urls`."""
         return select_dialable_urls(self.client_urls, (urlsplit(url).hostname or "" for url in self.peer_urls))
+
+
+@dataclass(frozen=True)
+class ManifestMember:
+    """A member at the time of the snapshot.
+
+    Args:
+        name: The member's name; empty if it has never started.
+        id: etcd's member id, in hex.
+        peer_urls: The URLs advertised to peers.
+        client_urls: The URLs advertised to clients.
+        learner: Whether it was a learner.
+    """
+
+    name: str
+    id: str
+    peer_urls: tuple[str, ...]
+    client_urls: tuple[str, ...]
+    learner: bool
 
 
 def select_dialable_urls(urls: Iterable[str], other_addresses: Iterable[str]) -> tuple[str, ...]:
@@ -292,6 +311,15 @@ class AuthStatus:
 
     is_enabled: bool
     revision: UInt64
+
+
+@dataclass(frozen=True)
+class GrantedLease:
+    """A lease, and the live keys that are deleted with it."""
+
+    id: str  # hexadecimal, as etcdctl prints it
+    ttl: int  # seconds that were granted
+    keys: tuple[bytes, ...] = field(default=(), repr=False)
 
 
 #: The status of a cluster that has never had a user or a role.

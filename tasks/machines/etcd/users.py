@@ -12,6 +12,8 @@ MAX_PASSWORD_BYTES = 72  # bcrypt's limit
 
 #: How a user's password compares with an expected one. ``none``: it can log in only with a certificate.
 PasswordMatch = Literal["same", "other", "none"]
+#: ``turned-off``: authentication was enabled. ``reverted``: changes of users or roles are lost; ``unknown``: maybe.
+AuthLoss = Literal["turned-off", "reverted", "unknown"]
 
 
 class Permission(NamedTuple):

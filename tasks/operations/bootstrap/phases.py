@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 from tasks.base.config.cluster import Host
 from tasks.data.cluster.faults import find_members_to_repair, find_silent_members
 from tasks.data.cluster.state import ClusterState
-from tasks.data.copies import find_prepared_heads
+from tasks.data.copies import OldDirectories
 from tasks.errors import Refused
 from tasks.machines.install import host_steps
 from tasks.machines.install.binaries import plan_install_etcd, with_installed_version, with_member_version
@@ -103,7 +103,7 @@ def remove_unused_data(state: ClusterState) -> Phase:
     """
     steps = []
     for name, facts in state.facts.items() if state.quorum else ():
-        paths, kept_paths = [], find_prepared_heads(state, name)
+        paths, kept_paths = [], OldDirectories(state).find_prepared_heads(name)
         for directory in facts.data_dir.all:
             timeline = get_data_dir_timeline(directory)
             is_current = timeline is not None and timeline.number == state.current_timeline_number

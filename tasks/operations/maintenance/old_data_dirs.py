@@ -9,9 +9,9 @@ import shlex
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
-from functools import partial
 
 from tasks.base.config.cluster import Host
+from tasks.base.config.snapshots import SAFETY_SNAPSHOT_KEEP_DAYS
 from tasks.base.copy_id import CopyId
 from tasks.base.messages import Command, Message, Options, Wording
 from tasks.base.output.units import format_size
@@ -20,14 +20,8 @@ from tasks.base.run import task
 from tasks.base.untrusted_input import translate_parse_errors
 from tasks.data.cluster.readable_snapshots import plan_opening
 from tasks.data.cluster.state import ClusterState
-from tasks.data.copies import (
-    SAFETY_SNAPSHOT_KEEP_DAYS,
-    CopySurvey,
-    MissingData,
-    is_directory_stored,
-    preserve_given_up_dir,
-)
-from tasks.data.snapshots import Catalog, CatalogEntry, open_repository
+from tasks.data.copies import OldDirectories
+from tasks.data.snapshots import CatalogEntry, open_repository
 from tasks.errors import Refused
 from tasks.health.advice.live import diagnose_cluster
 from tasks.machines.hosts.facts import HostFacts
@@ -121,22 +115,11 @@ def find_old_data(state: ClusterState, keep: int) -> DataDirPruning:
     with open_repository(cluster) as repository:
         repository.check_any_store_readable()
         snapshots = [entry for catalog in repository.catalogs for entry in catalog.entries]
-    _check_no_head_among(
-        state, repository.filter_by_cluster_uuid(find_cluster_uuid(cluster, state.facts)).catalogs, old_dirs
-    )
+    names = {CopyId.of_directory(name, old_dir.path) for name, host_dirs in old_dirs.items() for old_dir in host_dirs}
+    catalogs = repository.filter_by_cluster_uuid(find_cluster_uuid(cluster, state.facts)).catalogs
+    OldDirectories(state).check_no_head_among(names, catalogs)
     verified_backup = require_verified_backup(snapshots, state.current_timeline_number)
     return DataDirPruning(state, old_dirs, keep, snapshots, verified_backup)
-
-
-def _check_no_head_among(
-    state: ClusterState, catalogs: Sequence[Catalog], old_dirs: Mapping[str, Iterable[OldDataDir]]
-) -> None:
-    """Refuse while one of the directories has writes that are nowhere else, and that nobody has given up."""
-    locations = {
-        CopyId.of_directory(name, old_dir.path) for name, host_dirs in old_dirs.items() for old_dir in host_dirs
-    }
-    if heads := [head for head in CopySurvey.start(state, catalogs).find_heads_on_hosts() if head.name in locations]:
-        raise Refused(MissingData(tuple(heads)).description, remedy=Command("check-cluster", cluster=state.cluster))
 
 
 def list_old_data_dirs(shell: Shell, facts: HostFacts) -> tuple[OldDataDir, ...]:
@@ -230,7 +213,7 @@ def plan_old_data_storage(pruning: DataDirPruning, accept: Collection[str]) -> P
     for host_name in pruning.old_dirs:
         for old_dir in pruning.dirs_to_remove(host_name):
             path, name = old_dir.path, CopyId.of_directory(host_name, old_dir.path)
-            if not old_dir.has_data or is_directory_stored(name, old_dir.last_written, pruning.snapshots):
+            if not old_dir.has_data or OldDirectories.is_stored(name, old_dir.last_written, pruning.snapshots):
                 continue
             summary = (
                 f"store {path} ({format_size(old_dir.bytes)}) as a snapshot, which is kept for "
@@ -238,7 +221,7 @@ def plan_old_data_storage(pruning: DataDirPruning, accept: Collection[str]) -> P
             )
             step = Step(host_name, f"store-{path.rpartition('/')[2]}", summary, StoreDataDirAsSnapshot(path), why)
             directories[step] = name
-    preserve = partial(preserve_given_up_dir, pruning.state)
+    preserve = OldDirectories(pruning.state).preserve_given_up
     return plan_data_dir_storage("store old data", directories, accept, preserve, needs="upload")
 
 

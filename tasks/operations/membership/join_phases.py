@@ -16,7 +16,7 @@ from tasks.data.cluster.facts import gather_facts
 from tasks.data.cluster.inspect import inspect_members
 from tasks.data.cluster.quorum import Quorum
 from tasks.data.cluster.state import ClusterState
-from tasks.data.copies import find_prepared_heads, preserve_rebuilt_member
+from tasks.data.copies import OldDirectories
 from tasks.data.kubernetes.api_server import find_failing_api_servers, plan_api_check, plan_control_plane_restart
 from tasks.errors import EtcdFlowsError, HealthCheckFailed, Refused
 from tasks.machines.hosts.kinds import get_host_kind
@@ -86,7 +86,7 @@ def store_previous_data(join: MemberJoin, accept: Collection[str]) -> Phase:
         summary = f"store the data in {path} as a snapshot, if it can be read"
         step = Step(join.host.name, "store", summary, StoreDataDirAsSnapshot(path))
         directories[step] = CopyId.of_directory(join.host.name, path)
-    preserve = partial(preserve_rebuilt_member, join.state, diverged_members=join.diverged_members)
+    preserve = partial(OldDirectories(join.state).preserve_rebuilt_member, diverged_members=join.diverged_members)
     # It needs no store if the member is only behind, which shows when its data is read.
     return plan_data_dir_storage("store the previous data", directories, accept, preserve, needs="keys")
 
@@ -138,7 +138,7 @@ def start_learner(join: MemberJoin) -> Phase:
     """Plan to point etcd to the empty directory, to mark the previous data as replaced, and to start etcd."""
     name, facts = join.host.name, join.facts
     state_file = build_state_file(join.host, facts, _timeline_with_new_member(join), join.data_dir)
-    kept_paths = find_prepared_heads(join.state, name)
+    kept_paths = OldDirectories(join.state).find_prepared_heads(name)
     replaced = tuple(path for path in data_dirs_to_replace(facts) if path not in kept_paths)
     switch = SwitchToEmptyDataDir(replace(state_file, joins=True), facts.state, replaced)
     steps = [

@@ -10,9 +10,9 @@ from typing import Literal
 
 from tasks.base.messages import Message, Options, Wording
 from tasks.base.overrides import Override
-from tasks.data.copies import AuthLoss
 from tasks.errors import Refused
 from tasks.machines.etcd.members import UNUSED_AUTH, AuthStatus
+from tasks.machines.etcd.users import AuthLoss
 lazy from tasks.data.copies import RestoreSource
 
 AuthPlace = Literal["member", "directory", "snapshot", "damaged-snapshot", "changes"]

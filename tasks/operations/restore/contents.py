@@ -5,7 +5,6 @@ promotes itself without comparing its data. Seen: 2,776 acknowledged rows lost; 
 only the keys is not enough: clients' keep-alives would succeed, and they would never register again.
 """
 
-from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from tasks.base.config.cluster import Cluster
@@ -18,8 +17,9 @@ from tasks.base.output.keys import format_key
 from tasks.base.output.units import format_duration, format_size, plural
 from tasks.base.overrides import Override
 from tasks.data.copies import RestoreSource
-from tasks.data.snapshots.database import DatabaseContents, DatabaseEdits, DatabaseLease
+from tasks.data.snapshots.database import DatabaseContents, DatabaseEdits
 from tasks.errors import Refused
+from tasks.machines.etcd.members import GrantedLease
 from tasks.machines.etcd.quota import QUOTA_FULL_RATIO, is_database_full
 from tasks.operations.restore.auth import PreviousAuth
 from tasks.operations.restore.login import describe_login_difference, plan_login_user
@@ -32,7 +32,6 @@ MAX_LEASE_TTL_SECONDS = 9_000_000_000
 #: TTL up to which leases are revoked, by the value of ``--leases``; :mod:`.leases` has the default for fresh data.
 REVOKED_TTL_BY_LEASE_OPTION: Mapping[str, int] = {"": SHORT_LEASE_TTL_SECONDS, "keep": 0, "drop": MAX_LEASE_TTL_SECONDS}
 
-_MAX_LISTED_PREFIXES = 8  # prefixes
 
 _KUBERNETES_NOTES = (
     "Kubernetes, BEFORE the restore: take away Karpenter's permission to delete machines, or "
@@ -50,7 +49,7 @@ _CONTROL_PLANE_NOTES = (
 )
 
 
-def list_revoked_leases(contents: DatabaseContents, revoked_ttl: int) -> tuple[DatabaseLease, ...]:
+def list_revoked_leases(contents: DatabaseContents, revoked_ttl: int) -> tuple[GrantedLease, ...]:
     """The leases that are not restored: those with a TTL of up to ``revoked_ttl`` seconds, and those of backups."""
     witness_ids = contents.witness_ids
     return tuple(lease for lease in contents.leases if lease.ttl <= revoked_ttl or lease.id in witness_ids)
@@ -197,7 +196,7 @@ def _find_patroni_scopes(leased_keys: Collection[bytes]) -> list[str]:
 def _user_notes(
     data: RestoredData, contents: DatabaseContents, changes: DatabaseEdits, previous_auth: PreviousAuth | None
 ) -> Iterator[str]:
-    """Notes on authentication after the restore. What is known to be lost is in :mod:`.loss_text`."""
+    """Notes on authentication after the restore. What is known to be lost is in the restore's ``Loss``."""
     if contents.auth_enabled:
         added = f"; added for etcd-flows: {', '.join(changes.admins)}" if changes.admins else ""
         users = plural(len(contents.users), "user")
@@ -209,25 +208,3 @@ def _user_notes(
             "authentication is off in the snapshot: if you enabled it later, create the users again after the "
             "restore, then run `etcdctl auth enable`"
         )
-
-
-def describe_leased_keys(leases: Iterable[DatabaseLease]) -> str:
-    """Return the number of keys of these leases and their TTLs, by prefix."""
-    ttls_by_prefix = defaultdict[str, list[int]](list)
-    for lease in leases:
-        for key in lease.keys:
-            ttls_by_prefix[_describe_key_prefix(key)].append(lease.ttl)
-    largest_groups = sorted(ttls_by_prefix.items(), key=lambda item: -len(item[1]))
-    descriptions = []
-    for prefix, ttls in largest_groups[:_MAX_LISTED_PREFIXES]:
-        span = " to ".join(map(format_duration, sorted({min(ttls), max(ttls)})))
-        descriptions.append(f"{plural(len(ttls), 'key')} {prefix} (TTL {span})")
-    if rest := sum(len(ttls) for _, ttls in largest_groups[_MAX_LISTED_PREFIXES:]):
-        descriptions.append(f"{plural(rest, 'key')} elsewhere")
-    return ", ".join(descriptions)
-
-
-def _describe_key_prefix(key: bytes) -> str:
-    """``below /service/main/``: the first two parts of a path. Other names are not shown, since they may be secrets."""
-    parts = format_key(key).split("/")
-    return f"below {'/'.join(parts[: min(len(parts) - 1, 3)])}/" if len(parts) > 1 else "without a path"

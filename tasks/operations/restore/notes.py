@@ -4,12 +4,12 @@ from collections.abc import Iterator, Sequence
 
 from tasks.base.messages import Wording
 from tasks.base.output.units import format_size, format_time
+from tasks.data.copies import LossModel
 from tasks.data.kubernetes.api_server import find_api_servers
 from tasks.data.snapshots.database import describe_salvage
 from tasks.data.snapshots.verify import list_unverified_marks
 from tasks.machines.hosts.static_pods import parse_kubernetes_version, sort_kubernetes_versions
 from tasks.machines.install.unmanaged import has_v2_api_enabled
-from tasks.operations.restore.loss_text import list_loss_statements
 from tasks.operations.restore.model import Restore
 from tasks.operations.restore.previous_data import compute_planned_loss
 
@@ -51,7 +51,7 @@ def list_restore_details(restore: Restore) -> Iterator[str]:
     dated = "dated" if source.name.kind == "file" else "as of"
     yield f"{subject}, {dated} {format_time(source.original.taken_at)}, at revision {data.revision}, is restored"
     if not data.timeline.clone:
-        yield from list_loss_statements(compute_planned_loss(restore))
+        yield from LossModel.from_loss(compute_planned_loss(restore)).statements
     if data.revision_bump:
         yield (
             f"revisions are raised by {data.revision_bump}, and older ones are marked as compacted: open watches are "

@@ -29,7 +29,7 @@ from tasks.data.cluster.safety_snapshot import (
     warn_if_not_required,
 )
 from tasks.data.cluster.state import ClusterState, data_dir_timeline_number, unmanaged_timeline_number
-from tasks.data.copies import DataCopy, Loss, Replacement, RestoredOrigin, UnreadCopy
+from tasks.data.copies import DataCopy, Loss, Replacement
 from tasks.data.snapshots.database import Database
 from tasks.errors import EtcdFlowsError, InputError, PkiError, StoreError, raise_if_errors
 from tasks.health.advice.evidence import Evidence
@@ -136,31 +136,29 @@ def compute_planned_loss(restore: Restore) -> Loss:
     names: set[str] = set(list_data_dirs_to_store(restore))
     names |= {copy.name for copy in list_members_without_files(restore)}
     names |= {name for name, new_name in restore.moved_dirs.items() if new_name in names}
-    origin, state = _describe_origin(restore, restore.data.source.name, ""), restore.state
+    loss, state = _add_origin(restore.initial_loss, restore, restore.data.source.name, ""), restore.state
     has_open_files = any(state.facts[name].data_dir.is_open for name in state.views)
-    return replace(restore.initial_loss, origin=origin, to_store=frozenset(names), has_open_files=has_open_files)
+    return replace(loss, to_store=frozenset(names), has_open_files=has_open_files)
 
 
 def compute_final_loss(restore: Restore, outcome: Outcome) -> Loss:
     """Return what a restore has lost, according to what it has read and stored. Pure."""
     name = restore.data.source.name
-    origin = _describe_origin(restore, restore.moved_dirs.get(name, name), outcome.source_snapshot)
     loss = outcome.loss if isinstance(outcome.loss, Loss) else add_member_snapshots(restore.loss, outcome)
-    return replace(loss, origin=origin)
+    return _add_origin(loss, restore, restore.moved_dirs.get(name, name), outcome.source_snapshot)
 
 
-def _describe_origin(restore: Restore, name: str, snapshot_id: str) -> RestoredOrigin:
+def _add_origin(loss: Loss, restore: Restore, name: str, snapshot_id: str) -> Loss:
     source = restore.data.source
     is_in_own_stores = source.name.kind == "snapshot" and source.cluster == restore.cluster.name
-    return RestoredOrigin(
-        name,
+    origin = loss.origin._replace(
+        name=name,
         snapshot=source.name if is_in_own_stores else snapshot_id,
-        time=None
-        if source.name.kind == "file"
-        else source.original.taken_at,  # the date of a file may be that of a copy
+        time=None if source.name.kind == "file" else source.original.taken_at,  # a file's date may be that of a copy
         dropped_leases=list_revoked_leases(source.contents, restore.data.revoked_ttl),
         auth_loss=find_auth_loss(restore.previous_auth, source, enables_auth=restore.cluster.clients is not None),
     )
+    return replace(loss, origin=origin)
 
 
 def add_member_snapshots(loss: Loss, outcome: Outcome) -> Loss:
@@ -291,8 +289,8 @@ def _store_and_clear_notes(
 ) -> None:
     outcome = context.outcome
     reachable = [directory for directory in directories if directory.host not in outcome.lost_hosts]
-    unreachable = [UnreadCopy(directory, "unreachable") for directory in directories if directory not in reachable]
-    loss = add_member_snapshots(replacement.loss, outcome).updated_with((), unreachable)
+    loss = add_member_snapshots(replacement.loss, outcome)
+    loss = loss.with_unreachable(directory for directory in directories if directory not in reachable)
     outcome.loss, errors = replace(replacement, loss=loss).preserve(state, reachable)
     try:
         raise_if_errors(errors)

@@ -3,8 +3,8 @@
 from tasks.base.output.blocks import LabelledLines
 from tasks.base.output.units import format_age, format_time, plural
 from tasks.data.cluster.state import ClusterState
+from tasks.data.copies import LossModel
 from tasks.machines.plans.model import PlanSummary
-from tasks.operations.restore.loss_text import describe_loss
 from tasks.operations.restore.model import Restore
 from tasks.operations.restore.notes import list_restore_details
 from tasks.operations.restore.previous_data import compute_planned_loss
@@ -18,7 +18,7 @@ def summarize_restore(restore: Restore) -> PlanSummary:
     source, request = restore.data.source, restore.request
     lines = [("now", _describe_current_state(restore)), ("restored", _describe_planned_data(restore))]
     if not request.clone:
-        lines += describe_loss(compute_planned_loss(restore))
+        lines += LossModel.from_loss(compute_planned_loss(restore)).lines
     lines.append(("outage", _describe_outage(restore)))
     if restore.replaces_ca:
         lines.append(("clients", "ALL need new certificates, since a new CA is created; see the note"))

@@ -13,8 +13,8 @@ from tasks.data.kubernetes.keys import (
     parse_kubernetes_key,
     resource_key_prefixes,
 )
-from tasks.data.snapshots.database import DatabaseLease
 from tasks.errors import InputError
+from tasks.machines.etcd.members import GrantedLease
 
 #: Up to this number, keys are read one by one; more of them are read in ranges.
 _MAX_SINGLE_KEYS = 1000
@@ -70,7 +70,7 @@ class KeySelection:
         """The same selection with these Kubernetes objects, too."""
         return replace(self, added=self.added.union(keys))
 
-    def with_only_leased(self, leases: Iterable[DatabaseLease], max_ttl: int) -> KeySelection:
+    def with_only_leased(self, leases: Iterable[GrantedLease], max_ttl: int) -> KeySelection:
         """Narrow the selection to the keys that have one of these leases, with a TTL of up to ``max_ttl`` seconds."""
         keys = frozenset(key for lease in leases if lease.ttl <= max_ttl for key in lease.keys)
         return replace(self, among=keys, words=(*self.words, "--leased-up-to", str(max_ttl)))

@@ -9,12 +9,12 @@ from tasks.base.config.cluster import Cluster, MemberEndpoint
 from tasks.base.config.etcd import EtcdSettings, PkiSettings
 from tasks.base.config.release import ReleaseSpec
 from tasks.base.config.snapshots import SnapshotSettings
-from tasks.data.snapshots import Manifest, ManifestMember
+from tasks.data.snapshots import Manifest
 from tasks.data.snapshots.capture.member import SnapshotSourceFacts
 from tasks.data.snapshots.format.manifest import snapshot_data_key
 from tasks.data.snapshots.verify.temporary_member import SnapshotInspection
 from tasks.machines.etcd.connect import ReachableMembers
-from tasks.machines.etcd.members import HashKV, MemberStatus
+from tasks.machines.etcd.members import HashKV, ManifestMember, MemberStatus
 from tasks.machines.etcd.ranking import rank_members_to_read
 
 ID = "20261124T143000Z-6f3a9c1e"

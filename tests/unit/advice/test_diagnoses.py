@@ -22,14 +22,13 @@ from tasks.data.copies.data_copy import DataCopy
 from tasks.data.copies.missing_data import MissingData
 from tasks.data.kubernetes.api_server import ApiServerStatus
 from tasks.data.kubernetes.certificates import NodeCertificates
-from tasks.data.snapshots import ManifestMember
 from tasks.errors import AccessDenied, EtcdFlowsError, HostUnreachable, StoreElsewhere, StoreError
 from tasks.health.advice.diagnoses import DIAGNOSES, diagnose
 from tasks.health.advice.evidence import DataDifference, DataSide, Evidence, Membership, NewestBackup
 from tasks.health.advice.live import require_healthy_cluster
 from tasks.machines.etcd.errors import EtcdctlUnusable, LoginFailed
 from tasks.machines.etcd.health import MemberMetrics
-from tasks.machines.etcd.members import HashKV, MemberListEntry
+from tasks.machines.etcd.members import HashKV, ManifestMember, MemberListEntry
 from tasks.machines.etcd.quota import format_still_full_remedy
 from tasks.machines.hosts.facts import EtcdIds
 from tasks.machines.hosts.static_pods import KUBEADM_MANIFEST_PATH, StaticPod

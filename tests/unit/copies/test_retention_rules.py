@@ -11,8 +11,8 @@ from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 
 from tasks.base.config.backup_age import is_future_dated, max_backup_age_for_cron
-from tasks.base.config.snapshots import RetentionSettings
-from tasks.data.copies import SAFETY_SNAPSHOT_KEEP_DAYS, RetentionDecisions
+from tasks.base.config.snapshots import SAFETY_SNAPSHOT_KEEP_DAYS, RetentionSettings
+from tasks.data.copies import RetentionDecisions
 from tasks.data.copies.retention_rules import RETENTION_GRACE_PERIOD, RetentionCandidate, decide_retention
 from tasks.data.snapshots import SnapshotKind
 

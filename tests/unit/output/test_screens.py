@@ -19,7 +19,6 @@ from flows.reports.backup import BackupReport
 from flows.reports.bootstrap import BootstrapReport, list_first_steps
 from flows.reports.checks import CheckReport
 from flows.reports.common import MemberModel, PhaseTiming, PlanModel
-from flows.reports.loss import LossModel
 from flows.reports.monitoring import MonitoringReport
 from flows.reports.restore import RestoredTimeline, RestoreReport
 from flows.snapshot_backup import plan_backup
@@ -29,7 +28,7 @@ from tasks.base.findings import Finding
 from tasks.base.messages import Command
 from tasks.base.output.progress import report_phase
 from tasks.base.output.report import Report
-from tasks.data.copies import Loss
+from tasks.data.copies import Loss, LossModel
 from tasks.data.snapshots import CompletedBackup, Repository
 from tasks.data.snapshots.capture.pipeline import TransferStats
 from tasks.data.snapshots.stores.directory import DirectoryStore

@@ -6,7 +6,9 @@ from pathlib import Path
 import pytest
 
 from tasks.base.config.snapshots import StoreSettings
-from tasks.data.copies import AuthLoss, Loss, RestoredOrigin, RestoreSource
+from tasks.data.copies import Loss, RestoreSource
+from tasks.data.copies.loss import RestoredOrigin
+from tasks.data.copies.loss_text import list_loss_statements
 from tasks.data.copies.restore_source import OtherCopies
 from tasks.data.snapshots.database import DatabaseReader
 from tasks.data.snapshots.database.bolt_file import BoltEditor, create_empty_bolt_file
@@ -14,9 +16,9 @@ from tasks.data.snapshots.database.contents import append_checksum
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import Refused, SnapshotDamaged
 from tasks.machines.etcd.members import REFUSING_AUTH, UNUSED_AUTH, AuthStatus
+from tasks.machines.etcd.users import AuthLoss
 from tasks.machines.ssh.shell import open_shell
 from tasks.operations.restore.auth import PreviousAuth, check_auth_stays_enabled, find_auth_loss, select_newest_auth
-from tasks.operations.restore.loss_text import list_loss_statements
 from tasks.operations.restore.previous_auth import _read_stores
 from tests.support.restore.restores import make_compared_copy
 from tests.support.restore.sources import CONTENTS, make_source

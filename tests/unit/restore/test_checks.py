@@ -14,9 +14,9 @@ from tasks.base.messages import Command
 from tasks.data.cluster.state import ClusterState, build_cluster_state
 from tasks.data.copies import ClusterComparison, RestoreSource, SnapshotChoice
 from tasks.data.copies.restore_source import OtherCopies
-from tasks.data.snapshots import ManifestMember
-from tasks.data.snapshots.database import DatabaseContents, DatabaseLease
+from tasks.data.snapshots.database import DatabaseContents
 from tasks.errors import EtcdFlowsError, Refused
+from tasks.machines.etcd.members import GrantedLease, ManifestMember
 from tasks.machines.hosts.facts import FileFact, HostFacts
 from tasks.machines.install.host_steps import pending_hooks_path, unstored_data_path
 from tasks.machines.timelines.record import TimelineSource
@@ -234,8 +234,8 @@ def test_only_an_id_is_recognized_before_its_data_is_fetched(
         repetition.check_repeated_id(make_restored_state("runs runs stopped", source), choice, AGAIN)
 
 
-SHORT_LEASE = DatabaseLease("a1", 30, (b"/leader",))
-LONG_LEASE = DatabaseLease("b2", 90_000, (b"/token",))
+SHORT_LEASE = GrantedLease("a1", 30, (b"/leader",))
+LONG_LEASE = GrantedLease("b2", 90_000, (b"/token",))
 
 
 def check_repeated_request(
@@ -289,7 +289,7 @@ def test_a_repeated_restore_is_refused_unless_users_and_roles_are_those_of_the_s
     ],
 )
 def test_a_repeated_restore_is_refused_if_it_would_keep_other_leases(
-    lease: DatabaseLease, first_leases: str, leases: str, message: str
+    lease: GrantedLease, first_leases: str, leases: str, message: str
 ) -> None:
     with refused_with(message):
         check_repeated_request({"leases": (lease,)}, {}, first_leases, leases)

@@ -13,13 +13,14 @@ from tasks.base.config.recovery_target import FALLBACK_LEASE_TTL_SECONDS
 from tasks.base.config.secrets import SecretRef
 from tasks.base.overrides import Override
 from tasks.data.copies import RestoreSource
-from tasks.data.snapshots.database import Database, DatabaseContents, DatabaseLease, PasswordUser
+from tasks.data.copies.loss_text import list_loss_statements
+from tasks.data.snapshots.database import Database, DatabaseContents, PasswordUser
 from tasks.data.snapshots.database.bolt_file import BoltEditor, BoltFile
 from tasks.data.snapshots.database.contents import edit_database, read_database_contents
 from tasks.data.snapshots.database.excerpt import compute_patch
 from tasks.data.snapshots.segments.rebuild import write_compacted_copy
 from tasks.errors import Refused
-from tasks.machines.etcd.members import WITNESS_TTL_SECONDS, AuthStatus
+from tasks.machines.etcd.members import WITNESS_TTL_SECONDS, AuthStatus, GrantedLease
 from tasks.operations.restore.auth import PreviousAuth
 from tasks.operations.restore.checks import restore_source_errors
 from tasks.operations.restore.contents import (
@@ -30,7 +31,6 @@ from tasks.operations.restore.contents import (
     restored_quota_notes,
     snapshot_contents_notes,
 )
-from tasks.operations.restore.loss_text import list_loss_statements
 from tasks.operations.restore.prepare import write_restored_files
 from tasks.operations.restore.previous_data import compute_planned_loss
 from tests.support.config import etcd_specs as specs
@@ -39,10 +39,10 @@ from tests.support.restore.restores import make_restore, make_state
 from tests.support.restore.sources import make_cluster, make_database, make_restored_data, make_source
 from tests.support.snapshots.etcd_tools import create_empty_database
 
-LEADER = DatabaseLease("a1", 30, (b"/db/main/leader", b"/db/main/members/pg1", b"/locks/x/leader"))
-EVENTS = DatabaseLease("b2", 3600, tuple(b"/registry/events/default/%d" % n for n in range(40)))
-MASTER = DatabaseLease("c3", 15, (b"/registry/masterleases/10.0.0.1",))
-LONG = DatabaseLease("d4", 90_000, (b"token",))
+LEADER = GrantedLease("a1", 30, (b"/db/main/leader", b"/db/main/members/pg1", b"/locks/x/leader"))
+EVENTS = GrantedLease("b2", 3600, tuple(b"/registry/events/default/%d" % n for n in range(40)))
+MASTER = GrantedLease("c3", 15, (b"/registry/masterleases/10.0.0.1",))
+LONG = GrantedLease("d4", 90_000, (b"token",))
 FULL = DatabaseContents(200, 200, 0, 100, (LONG, EVENTS, LEADER, MASTER), (), False, (), (), "3.6", 5, 2, ("a",))
 NAMES = ("etcd-01", "etcd-02", "etcd-03")
 USERS = ("etcd-flows-operator", "etcd-01-etcdctl", "etcd-02-etcdctl", "etcd-03-etcdctl")
@@ -53,7 +53,7 @@ def source(contents: DatabaseContents) -> RestoreSource:
 
 
 def test_the_notes_escape_what_clients_have_put_into_keys() -> None:
-    lease = DatabaseLease("a1", 30, (b"/a\n\xff/leader", b"/a\n\xff/members/pg1"))
+    lease = GrantedLease("a1", 30, (b"/a\n\xff/leader", b"/a\n\xff/members/pg1"))
     notes = snapshot_contents_notes(
         make_cluster(), make_restored_data(make_cluster(), contents=replace(FULL, leases=(lease,)))
     )
@@ -79,7 +79,7 @@ def test_data_that_etcd_can_serve_is_not_refused() -> None:
     ("choice", "revoked"), [("", (EVENTS, LEADER, MASTER)), ("keep", ()), ("drop", (LONG, EVENTS, LEADER, MASTER))]
 )
 def test_the_plan_names_the_leases_that_are_restored_and_those_that_are_not(
-    choice: str, revoked: tuple[DatabaseLease, ...]
+    choice: str, revoked: tuple[GrantedLease, ...]
 ) -> None:
     data = make_restored_data(make_cluster(), contents=FULL, revoked_ttl=REVOKED_TTL_BY_LEASE_OPTION[choice])
     assert plan_database_changes(FULL, REVOKED_TTL_BY_LEASE_OPTION[choice], ()).revoke == revoked
@@ -94,7 +94,7 @@ def test_the_plan_names_the_leases_that_are_restored_and_those_that_are_not(
 
 @pytest.mark.parametrize("choice", REVOKED_TTL_BY_LEASE_OPTION)
 def test_the_lease_of_a_backup_is_dropped_without_a_word(choice: str) -> None:
-    contents = replace(FULL, leases=(DatabaseLease("77", WITNESS_TTL_SECONDS),))
+    contents = replace(FULL, leases=(GrantedLease("77", WITNESS_TTL_SECONDS),))
     data = make_restored_data(make_cluster(), contents=contents, revoked_ttl=REVOKED_TTL_BY_LEASE_OPTION[choice])
     assert plan_database_changes(contents, data.revoked_ttl, ()).revoke == contents.leases
     loss = compute_planned_loss(replace(make_restore(make_state("runs", "runs", "runs")), data=data))
@@ -103,7 +103,7 @@ def test_the_lease_of_a_backup_is_dropped_without_a_word(choice: str) -> None:
 
 def test_the_ttl_of_a_lease_that_ended_later_is_unknown() -> None:
     """A revoked lease of 30 days is rebuilt with a short one, so `--leases keep` does not save its keys for long."""
-    with_ended_lease = replace(FULL, leases=(DatabaseLease("77", FALLBACK_LEASE_TTL_SECONDS, (b"/acme/tenant",)),))
+    with_ended_lease = replace(FULL, leases=(GrantedLease("77", FALLBACK_LEASE_TTL_SECONDS, (b"/acme/tenant",)),))
     notes = snapshot_contents_notes(
         make_cluster(), make_restored_data(make_cluster(), "20261124T143000Z-6f3a9c1e@8", contents=with_ended_lease)
     )

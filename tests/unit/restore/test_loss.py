@@ -5,14 +5,13 @@ from typing import Any
 
 import pytest
 
-from flows.reports.loss import LossModel
 from tasks.base.output.blocks import LabelledLines
 from tasks.base.output.plain import format_plain
-from tasks.data.copies import DataCopy, LoggedWrites, Loss, RestoredOrigin, UnreadCopy
-from tasks.data.copies.loss import ServedBackup
-from tasks.data.snapshots.database import DatabaseLease
+from tasks.data.copies import DataCopy, Loss, LossModel
+from tasks.data.copies.loss import LoggedWrites, RestoredOrigin, ServedBackup, UnreadCopy
+from tasks.data.copies.loss_text import describe_loss, list_loss_statements
 from tasks.data.snapshots.replay.log_tail import LoggedChange
-from tasks.operations.restore.loss_text import describe_loss, list_loss_statements
+from tasks.machines.etcd.members import GrantedLease
 from tests.support.restore.restores import make_compared_copy
 from tests.support.robustness.printed_text import check_text
 
@@ -153,7 +152,7 @@ def test_the_text_says_what_the_fields_say(name: str, has_later_writes: bool, to
 
 
 def test_keys_that_are_dropped_with_their_leases_are_lost() -> None:
-    origin = ORIGIN._replace(dropped_leases=(DatabaseLease("a1", 30, (b"/locks/a",)), DatabaseLease("b2", 60)))
+    origin = ORIGIN._replace(dropped_leases=(GrantedLease("a1", 30, (b"/locks/a",)), GrantedLease("b2", 60)))
     assert describe_loss(compare(member("a"), origin=origin)) == [
         ("lost", "keys with a lease, which clients have to create again: 1 key below /locks/ (TTL 30 s)"),
         ("lost", "nothing else"),

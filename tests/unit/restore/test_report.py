@@ -5,12 +5,11 @@ from dataclasses import replace
 import pytest
 
 from flows.reports.common import MemberModel, PhaseTiming, PlanModel
-from flows.reports.loss import LossModel
 from flows.reports.restore import RestoredTimeline, RestoreReport
 from tasks.base.output.markdown import format_markdown
 from tasks.base.output.plain import format_plain, format_state_message
 from tasks.base.run import Run
-from tasks.data.copies import Loss
+from tasks.data.copies import Loss, LossModel
 from tasks.machines.plans.model import Outcome, PhaseRecord
 from tasks.operations.restore.model import Milestone
 from tests.support.members.member_facts import Condition

@@ -21,13 +21,12 @@ from tasks.data.snapshots.bundle.recovery_bundle import (
 from tasks.data.snapshots.catalog import (
     Catalog,
     CatalogEntry,
-    UnusableNewerData,
     find_named_snapshot,
     newer_data_errors,
     no_snapshot_error,
 )
 from tasks.data.snapshots.repository import Repository
-from tasks.errors import EtcdFlowsError, InputError, ManifestError, Refused, StoreError
+from tasks.errors import EtcdFlowsError, InputError, ManifestError, Refused, StoreError, UnusableNewerData
 
 _OLDER_FILES_STATE = (
     "nothing was written. An older bundle may have an outdated CA, and a cluster file that encrypts backups for "

@@ -9,8 +9,9 @@ from tasks.base.overrides import Override
 from tasks.data.snapshots.bundle.current_file import judge_cluster_file, list_retired_keys
 from tasks.data.snapshots.capture.withheld_uploads import check_no_retired_keys, read_history_for_upload
 from tasks.data.snapshots.format.age_keys import load_recipients
-from tasks.data.snapshots.format.manifest import Manifest, ManifestMember
+from tasks.data.snapshots.format.manifest import Manifest
 from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.machines.etcd.members import ManifestMember
 
 
 class HistoryWriter:

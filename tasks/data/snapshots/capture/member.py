@@ -17,7 +17,7 @@ from tasks.base.output.progress import ProgressMeter, emit
 from tasks.base.output.units import format_size
 from tasks.data.snapshots.capture.pipeline import incomplete_snapshot_error
 from tasks.data.snapshots.database.contents import DatabaseDigest, SnapshotHasher
-from tasks.data.snapshots.format.manifest import CORRUPT_ALARM_NOTE, ManifestMember
+from tasks.data.snapshots.format.manifest import CORRUPT_ALARM_NOTE
 from tasks.errors import AccessDenied, EtcdFlowsError, SnapshotError
 from tasks.machines.etcd.connect import (
     CaptureMethod,
@@ -32,6 +32,7 @@ from tasks.machines.etcd.members import (
     WITNESS_TTL_SECONDS,
     AuthStatus,
     HashKV,
+    ManifestMember,
     MemberListEntry,
     MemberStatus,
     hashkv_timeout,

@@ -14,7 +14,7 @@ from tasks.data.snapshots.catalog.find import (
 from tasks.data.snapshots.catalog.listing import read_catalog, read_original_catalog
 from tasks.data.snapshots.catalog.missing_keys import list_copies_without_key_evidence, note_missing_keys
 from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry, CatalogState, IgnoredManifest
-from tasks.data.snapshots.catalog.newer_data import UnusableNewerData, newer_data_errors
+from tasks.data.snapshots.catalog.newer_data import newer_data_errors
 from tasks.data.snapshots.catalog.status import StoredMark
 
 __all__ = [
@@ -23,7 +23,6 @@ __all__ = [
     "CatalogState",
     "IgnoredManifest",
     "StoredMark",
-    "UnusableNewerData",
     "check_nothing_newer_deleted",
     "check_snapshot_listed",
     "find_deleted_changes",

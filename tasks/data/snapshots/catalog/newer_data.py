@@ -6,7 +6,6 @@ with the next backup, so nothing has to be deleted for that, which a store with 
 
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime, timedelta
-from typing import Self
 
 from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.copy_id import parse_snapshot_id_time
@@ -15,23 +14,12 @@ from tasks.base.output.units import plural
 from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.data.snapshots.segments.files import ChangeSegment
 from tasks.data.snapshots.stores.base import MAX_LISTED_OBJECTS
-from tasks.errors import Refused
+from tasks.errors import UnusableNewerData
 
 #: Seconds by which the changes in one store may be ahead, since stores are not written or listed at the same moment.
 _OTHER_STORE_LEAD_SECONDS = 120.0
 #: For so long, data without a manifest may belong to a backup that is still running.
 _MANIFEST_DELAY = timedelta(minutes=10)
-
-
-class UnusableNewerData(Refused):
-    """A store has, or had, data that may be newer than the newest which can be used."""
-
-    store = ""
-
-    def in_store(self, name: str) -> Self:
-        """Set the name of that store, and return this error."""
-        self.store = name
-        return self
 
 
 def newer_data_errors(catalogs: Sequence[Catalog], latest: CatalogEntry | None) -> list[UnusableNewerData]:

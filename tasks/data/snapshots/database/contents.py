@@ -24,7 +24,7 @@ from tasks.base.protobuf import parse_message
 from tasks.base.protobuf_fields import read_varint
 from tasks.data.snapshots.database.bolt_file import PAGE_SIZES, BoltEditor, BoltFile, BoltItem
 from tasks.data.snapshots.database.messages import AlarmMember, KeyValue, Lease, User, UserOptions
-from tasks.machines.etcd.members import WITNESS_TTL_SECONDS, AuthStatus
+from tasks.machines.etcd.members import WITNESS_TTL_SECONDS, AuthStatus, GrantedLease
 from tasks.machines.hosts.json_records import parse_json_object
 
 CHECKSUM_TRAILER_BYTES = hashlib.sha256().digest_size
@@ -94,15 +94,6 @@ _ALARM_NAMES = {1: "NOSPACE", 2: "CORRUPT"}
 SalvageVerdict = Literal["exact", "unverified", "inexact"]
 
 
-@dataclass(frozen=True)
-class DatabaseLease:
-    """A lease, and the live keys that are deleted with it."""
-
-    id: str  # hexadecimal, as etcdctl prints it
-    ttl: int  # seconds that were granted
-    keys: tuple[bytes, ...] = field(default=(), repr=False)
-
-
 class PasswordUser(NamedTuple):
     """A user of etcd's authentication, and the bcrypt hash of its password."""
 
@@ -120,7 +111,7 @@ class DatabaseContents:
     last_record: int
     compact_revision: int  # up to which it is compacted, 0 for never
     keys: int  # live keys at the newest revision
-    leases: tuple[DatabaseLease, ...]  # the longest first
+    leases: tuple[GrantedLease, ...]  # the longest first
     alarms: tuple[str, ...]  # `NOSPACE`, `CORRUPT`; each once, even if several members raised it
     auth_enabled: bool
     users: tuple[str, ...]
@@ -144,7 +135,7 @@ class DatabaseContents:
 class DatabaseEdits:
     """The edits that prepare a database for a restore. False if there is nothing to edit."""
 
-    revoke: tuple[DatabaseLease, ...] = ()  # leases to revoke: they and their keys are deleted
+    revoke: tuple[GrantedLease, ...] = ()  # leases to revoke: they and their keys are deleted
     revision: int = 0  # the revision of these deletions; greater than the newest
     clear_alarms: bool = False
     disable_auth: bool = False  # whether to turn authentication off; users and roles are kept
@@ -431,7 +422,7 @@ def iter_mvcc_records(
         yield revision, key, False, version == b"\x01", lease, (provider, name) if provider else None
 
 
-def _read_leases(file: BoltFile, leased: dict[bytes, int]) -> tuple[DatabaseLease, ...]:
+def _read_leases(file: BoltFile, leased: dict[bytes, int]) -> tuple[GrantedLease, ...]:
     keys_by_lease: dict[int, list[bytes]] = {}
     for key, lease in leased.items():
         keys_by_lease.setdefault(lease, []).append(key)
@@ -439,7 +430,7 @@ def _read_leases(file: BoltFile, leased: dict[bytes, int]) -> tuple[DatabaseLeas
     for name, value in file.items(b"lease"):
         lease_id = _decode_uint64(name)
         ttl = parse_message(Lease, value).ttl
-        leases.append(DatabaseLease(f"{lease_id:x}", ttl, tuple(sorted(keys_by_lease.pop(lease_id, ())))))
+        leases.append(GrantedLease(f"{lease_id:x}", ttl, tuple(sorted(keys_by_lease.pop(lease_id, ())))))
     return tuple(sorted(leases, key=lambda lease: (-lease.ttl, lease.id)))
 
 

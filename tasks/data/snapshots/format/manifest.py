@@ -19,7 +19,7 @@ from pydantic import Field
 from tasks.base.copy_id import is_snapshot_id
 from tasks.data.snapshots.format.age_keys import missing_age_key_remedy
 from tasks.errors import ManifestError
-from tasks.machines.etcd.members import AuthStatus, HashKV
+from tasks.machines.etcd.members import AuthStatus, HashKV, ManifestMember
 from tasks.machines.hosts.json_records import JsonRecordFormat
 from tasks.machines.timelines.record import Timeline, TimelineNumber
 
@@ -32,25 +32,6 @@ ManifestCount = Annotated[int, Field(ge=0)]
 ManifestSeconds = Annotated[float, Field(ge=0, lt=253402300800)]  # as a date: up to the year 9999
 Sha256Hex = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 LeaseId = Annotated[str, Field(pattern=r"^[0-7]?[0-9a-f]{0,15}$")]  # 63 bits in hex, or empty
-
-
-@dataclass(frozen=True)
-class ManifestMember:
-    """A member at the time of the snapshot.
-
-    Args:
-        name: The member's name; empty if it has never started.
-        id: etcd's member id, in hex.
-        peer_urls: The URLs advertised to peers.
-        client_urls: The URLs advertised to clients.
-        learner: Whether it was a learner.
-    """
-
-    name: str
-    id: str
-    peer_urls: tuple[str, ...]
-    client_urls: tuple[str, ...]
-    learner: bool
 
 
 @dataclass(frozen=True)

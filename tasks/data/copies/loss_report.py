@@ -4,10 +4,9 @@ from typing import Literal
 
 from tasks.base.output.keys import KeyName
 from tasks.base.output.report import RenderOnly, ReportPart
-from tasks.data.copies import AuthLoss, LoggedWrites, LogObstacle, Loss, PreviousHistory, UnreadReason
-from tasks.operations.restore.loss_text import LossLine, describe_loss, list_loss_statements
-from tasks.operations.restore.model import Restore
-from tasks.operations.restore.previous_data import compute_planned_loss
+from tasks.data.copies.loss import LoggedWrites, LogObstacle, Loss, PreviousHistory, UnreadReason
+from tasks.data.copies.loss_text import LossLine, describe_loss, list_loss_statements
+from tasks.machines.etcd.users import AuthLoss
 
 #: A log whose database is lost may have all writes since the last backup.
 _MAX_LISTED_CHANGES = 1000
@@ -119,8 +118,3 @@ class LossModel(ReportPart):
             statements=list_loss_statements(loss),
             lines=tuple(describe_loss(loss)),
         )
-
-    @classmethod
-    def from_plan(cls, restore: Restore) -> LossModel | None:
-        """Describe what a restore will lose; None for a clone, which replaces nothing."""
-        return None if restore.request.clone else cls.from_loss(compute_planned_loss(restore))
