@@ -15,7 +15,7 @@ from flows.runtime.cluster_flow import cluster_flow
 from tasks.base.config.cluster import Cluster
 from tasks.base.overrides import Override
 from tasks.base.run import task
-from tasks.data.retention import review_stores
+from tasks.data.retention import PruneReview
 from tasks.data.snapshots import Repository
 from tasks.operations.monitoring.publishing import publish_metrics
 
@@ -27,7 +27,9 @@ def prune_snapshots(cluster: Cluster, options: PruneSnapshots) -> PruneReport:
     with Repository.connect(cluster) as repository:
         selected = repository.select([options.store]) if options.store else repository
         # This also computes and publishes the plan.
-        review = review_stores(selected, options.remove, allows_mass_removal=Override.MASS_REMOVAL in options.accept)
+        review = PruneReview.of_stores(
+            selected, options.remove, allows_mass_removal=Override.MASS_REMOVAL in options.accept
+        )
         if not options.plan_only:
             review = review.apply()  # one task for each store
             _publish_metrics(cluster, repository=repository)

@@ -21,10 +21,10 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message
 from tasks.base.output.progress import emit
 from tasks.base.run import current_run, task
-from tasks.data.copies import list_reported_lost_keys
+from tasks.data.copies import LostKeys
 from tasks.data.kubernetes.stored_keys import expects_stored_keys, verify_stored_keys
-from tasks.data.snapshots import CatalogEntry, Repository
-from tasks.data.snapshots.verify import Drill, DrillOutcome, list_recorded_drills, record_drill, record_drill_errors
+from tasks.data.snapshots import Repository
+from tasks.data.snapshots.verify import Drill, DrillOutcome, DrillRecord
 from tasks.errors import DecryptionError, SnapshotDamaged, StoreCorrupt
 from tasks.operations.backup.drill import choose_drill_state, publish_drill_errors, publish_drill_result
 from tasks.operations.backup.verification import read_stores
@@ -33,6 +33,7 @@ _download_snapshot = task("download-snapshot")(Drill.download)
 _restore_snapshot = task("restore-snapshot")(Drill.restore)
 _start_temporary_member = task("start-temporary-member")(Drill.start_member)
 _verify_data = task("verify-data")(Drill.verify_data)
+_record_result = task("record-result")(Drill.record)
 
 
 @cluster_flow(RestoreDrill)
@@ -40,12 +41,12 @@ def restore_drill(cluster: Cluster, options: RestoreDrill) -> DrillReport:
     scratch_parent = Path(options.scratch) if options.scratch else None
     with publish_drill_errors(cluster), Repository.connect(cluster, options.store) as unread:
         repository = read_stores(unread, options.trust_signers)
-        entry, outcome = drill_selected_state(repository, options.snapshot, scratch_parent)
+        drill, outcome = drill_selected_state(repository, options.snapshot, scratch_parent)
         # Records decide what retention keeps, so what is trusted only for this run must not lead to one.
-        recorded = not options.trust_signers and record_drill(repository, entry, outcome)
-    earlier_drills = list_recorded_drills(repository.catalogs)
-    metrics_error = publish_drill_result(cluster, entry, outcome, earlier_drills)
-    lost_keys = list_reported_lost_keys(repository.catalogs)
+        recorded = not options.trust_signers and _record_result(drill, outcome)
+    earlier_drills = DrillRecord.list_in(repository.catalogs)
+    metrics_error = publish_drill_result(cluster, drill.entry, outcome, earlier_drills)
+    lost_keys = LostKeys.list_reported_in(repository.catalogs)
     return DrillReport.from_outcome(
         cluster, outcome, earlier_drills, recorded=recorded, metrics_error=metrics_error, lost_keys=lost_keys
     )
@@ -53,15 +54,16 @@ def restore_drill(cluster: Cluster, options: RestoreDrill) -> DrillReport:
 
 def drill_selected_state(
     repository: Repository, selector: str, scratch_parent: Path | None = None
-) -> tuple[CatalogEntry, DrillOutcome]:
+) -> tuple[Drill, DrillOutcome]:
     """Run a drill with the state that ``--snapshot`` selects; with the newest one if a random one needs an old key."""
     entry = choose_drill_state(repository, selector)
     is_only_data = bool(current_run().trusted_signers)  # such a signer's keys of Kubernetes are not used
     has_keys = expects_stored_keys(repository) and not is_only_data
     verify_keys = partial(verify_stored_keys, repository, entry.as_of) if has_keys else None
+    drill = Drill(repository, entry, scratch_parent)
     try:
-        with nullcontext() if is_only_data else record_drill_errors(repository, entry):
-            return entry, run_drill(Drill(repository, entry, scratch_parent), verify_keys)
+        with nullcontext() if is_only_data else drill.record_errors():
+            return drill, run_drill(drill, verify_keys)
     except DecryptionError as error:
         if selector != "random":
             raise

@@ -69,7 +69,7 @@ def snapshot_backup(cluster: Cluster, options: SnapshotBackup) -> PlannedBackupR
 
         # The hosts are unlocked as soon as one store has the snapshot.
         with backup_lock(backup), note_refused_backup(cluster):
-            backup.store_results = repository.apply(plan)
+            backup.apply(plan)
         published = publisher.publish_result(backup)
     return BackupReport.from_backup(plan, backup, published)
 

@@ -21,15 +21,18 @@ from flows.reports.verification import VerificationReport
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.base.config.cluster import Cluster
 from tasks.base.local.state_dir import cluster_state_dir, hold_local_command_lock
+from tasks.base.run import task
 from tasks.data.copies import find_snapshot
 from tasks.data.snapshots import Repository
-from tasks.data.snapshots.verify import VerificationRun, verify_copies
+from tasks.data.snapshots.verify import VerificationRun
 from tasks.operations.backup.verification import (
     add_known_damage,
     publish_verification_errors,
     publish_verification_event,
     read_stores,
 )
+
+_verify_copies = task("verify-copies")(VerificationRun.apply)
 
 
 @cluster_flow(VerifySnapshots)
@@ -48,7 +51,7 @@ def verify_snapshots(cluster: Cluster, options: VerifySnapshots) -> Verification
 
         if verification.queue.chosen:
             scratch_parent = Path(options.scratch) if options.scratch else None
-            verification = verify_copies(repository, verification.queue, deadline, scratch_parent)
+            verification = _verify_copies(verification, repository, deadline, scratch_parent)
         verification = add_known_damage(repository, verification, only_chosen=bool(options.snapshots))
     publish_verification_event(cluster, verification, is_partial=bool(options.snapshots or options.store))
     return VerificationReport.from_run(cluster.name, verification, applied=True)

@@ -12,10 +12,9 @@ import pyrage
 from deployments.cli.output import print_message
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.ownership import describe_foreign_control
-from tasks.base.config.secrets import SecretRef, resolve_secret
 from tasks.base.local.git_ignore import add_to_gitignore
 from tasks.base.local.output_files import OutputFile, write_output_files
-from tasks.data.snapshots import DecryptionKeys, EncryptionKeys
+from tasks.data.snapshots import Keyring
 from tasks.errors import InputError, Refused
 
 
@@ -36,7 +35,7 @@ class EncryptionOptions:
             raise InputError("--no-encryption conflicts with --recipient and --key-copied", remedy="omit one of them")
         if not all(recipient.startswith("age1") for recipient in self.recipients):  # not shown: it may be a secret key
             raise InputError("--recipient takes a public age key, age1...", remedy="`age-keygen -y FILE` prints it")
-        EncryptionKeys(self.recipients)
+        Keyring.check_recipients(self.recipients)
 
 
 @dataclass(frozen=True)
@@ -92,7 +91,7 @@ def _read_public_key(file: Path, recipients: tuple[str, ...]) -> str:
         raise InputError(
             f"{file} is not used as the key for backups, since {problem}", remedy="run this in a directory of your own"
         )
-    public_keys = DecryptionKeys(resolve_secret(SecretRef("file", str(file)))).public_keys
+    public_keys = Keyring.read_recipients(file)
     current_keys = public_keys if len(public_keys) == 1 else [key for key in public_keys if key in recipients]
     if not current_keys:
         raise InputError(

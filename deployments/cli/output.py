@@ -85,18 +85,6 @@ def print_report(
     return report.exit_code
 
 
-#: Maximum rows of a table as text; --json contains all.
-_MAX_ROWS = 40
-
-
-def truncate_rows(rows: Sequence[Sequence[object]]) -> list[Sequence[object]]:
-    """Keep the first rows of a long table, and add a row with the number of the others."""
-    if len(rows) <= _MAX_ROWS:
-        return list(rows)
-    empty_cells = [""] * (len(rows[0]) - 1)
-    return [*rows[:_MAX_ROWS], (f"... and {len(rows) - _MAX_ROWS} more (--json shows all)", *empty_cells)]
-
-
 def print_warning(error: EtcdFlowsError) -> None:
     """Print a problem that does not stop the command, such as one of another cluster."""
     print_blocks(render_error(error, "warning", "warning"), stderr=True)

@@ -7,12 +7,11 @@ from pydantic import SkipValidation
 
 from flows.reports.common import PlanModel
 from tasks.base.config.snapshots import SAFETY_SNAPSHOT_KEEP_DAYS
-from tasks.base.copy_id import shorten_snapshot_id
+from tasks.base.copy_id import describe_removed, shorten_snapshot_id
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.blocks import Block, Headline, Notes, Table, Text, Tone
 from tasks.base.output.report import RenderOnly, Report, ReportPart, Seconds
 from tasks.base.output.units import format_duration, format_size
-from tasks.data.retention import describe_removed
 from tasks.data.snapshots import CompletedBackup, Manifest, VerificationLevel
 from tasks.health.checks.keys import decryption_findings
 from tasks.machines.etcd.connect import CaptureMethod, get_capture_method
@@ -121,7 +120,7 @@ class BackupReport(Report):
             },
             failed_afterwards=backup.later_failures,
             warnings=_list_warnings(backup),
-            removed=backup.store_results.changed,
+            removed=backup.removed,
             held_seconds=completed.transferred.held_seconds,
             seconds=published.seconds,
             metrics_error=published.metrics_error,

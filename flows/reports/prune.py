@@ -5,10 +5,10 @@ from typing import Literal
 
 from flows.reports.common import PlanModel, PlannedReport
 from tasks.base.messages import Message, Wording
-from tasks.base.output.blocks import Block, Headline, Text
+from tasks.base.output.blocks import Block, Headline, Table, Text
 from tasks.base.output.report import RenderOnly, ReportPart
 from tasks.base.output.units import format_size, plural
-from tasks.data.retention import PruneReview, RetentionReview
+from tasks.data.retention import PruneReview
 from tasks.errors import EtcdFlowsError
 
 
@@ -39,11 +39,13 @@ class PrunedStore(ReportPart):
     """Interrupted uploads that were removed."""
     stopped: bool
     """Whether the rules remove nothing here, since they would remove most of the store."""
-    review: RenderOnly[RetentionReview]
+    table: RenderOnly[Table]
 
     @classmethod
-    def from_review(cls, review: RetentionReview, outcome: PruneReview) -> PrunedStore:
+    def from_review(cls, outcome: PruneReview, store: str) -> PrunedStore:
         """Describe the decisions for one store, and what was removed from it."""
+        review = next(review for review in outcome.store_reviews if review.store == store)
+        removed = list(outcome.removed.get(store, ()))
         return cls(
             store=review.store,
             where=review.catalog.where,
@@ -59,10 +61,10 @@ class PrunedStore(ReportPart):
                 for decision in review.decisions.all
             ],
             orphans=sorted(review.orphans),
-            removed=list(outcome.removed.get(review.store, ())),
+            removed=removed,
             removed_uploads=list(outcome.swept.get(review.store, ())),
             stopped=bool(review.mass_removal),
-            review=review,
+            table=review.build_table(removed),
         )
 
 
@@ -80,7 +82,7 @@ class PruneReport(PlannedReport):
         return cls(
             plan=PlanModel.from_plan(review.plan, "store"),
             applied=applied,
-            stores=[PrunedStore.from_review(store_review, review) for store_review in review.store_reviews],
+            stores=[PrunedStore.from_review(review, store_review.store) for store_review in review.store_reviews],
             failed={name: error.message for name, error in review.errors.items()},
             store_errors=review.errors,
         )
@@ -111,10 +113,10 @@ class PruneReport(PlannedReport):
 
     def _render_store(self, store: PrunedStore) -> Iterator[Block]:
         yield Text(f"{store.store} ({store.where}): {self._count_decisions(store)}")
-        yield (table := store.review.build_table(store.removed))
-        if older_count := len(store.snapshots) - len(table.rows):
+        yield store.table
+        if older_count := len(store.snapshots) - len(store.table.rows):
             yield Text(f"... and {older_count} older; --json shows all", indent=2)
-        ids_in_table = store.review.decisions.ids_to_remove
+        ids_in_table = {snapshot.id for snapshot in store.snapshots if snapshot.verdict == "remove"}
         for step in self.plan.steps:
             if step.host == store.store and step.name not in ids_in_table:
                 yield Text(Message(f"{step.summary} (", step.why, ")"), indent=2)

@@ -8,7 +8,7 @@ from tasks.base.output.blocks import Block, Headline, Notes, Table, Text
 from tasks.base.output.report import RenderOnly, Report, ReportPart, Seconds
 from tasks.base.output.units import format_duration, format_size
 from tasks.data.snapshots import VerifiedContents
-from tasks.data.snapshots.verify import CopyVerification, VerificationRun
+from tasks.data.snapshots.verify import VerificationRun
 
 
 class ChosenCopy(ReportPart):
@@ -33,20 +33,21 @@ class VerifiedCopy(ChosenCopy):
     seconds: Seconds
 
     @classmethod
-    def from_verification(cls, copy: CopyVerification) -> VerifiedCopy:
-        """Describe the result for one copy."""
-        result, error = copy.result, copy.error
-        remedy = error.remedy if error else result and result.remedy
-        return cls(
-            snapshot=copy.entry.id,
-            store=copy.entry.store,
-            ok=copy.passed,
-            why_failed=copy.damage,
-            error=error.message if error else "",
-            remedy=remedy or "",
-            contents=result.contents if result else None,
-            seconds=result.seconds if result else 0.0,
-        )
+    def from_run(cls, verification: VerificationRun) -> Iterator[VerifiedCopy]:
+        """Describe the result for each copy."""
+        for copy in verification.copies:
+            result, error = copy.result, copy.error
+            remedy = error.remedy if error else result and result.remedy
+            yield cls(
+                snapshot=copy.entry.id,
+                store=copy.entry.store,
+                ok=copy.passed,
+                why_failed=copy.damage,
+                error=error.message if error else "",
+                remedy=remedy or "",
+                contents=result.contents if result else None,
+                seconds=result.seconds if result else 0.0,
+            )
 
 
 class VerificationReport(Report):
@@ -75,7 +76,7 @@ class VerificationReport(Report):
             cluster=cluster_name,
             applied=applied,
             chosen=[ChosenCopy(snapshot=entry.id, store=entry.store) for entry in verification.queue.chosen],
-            verified=[VerifiedCopy.from_verification(copy) for copy in verification.copies],
+            verified=list(VerifiedCopy.from_run(verification)),
             left=verification.remaining_count,
             locked=len(verification.queue.undecryptable),
             damage=list(verification.known_damage),

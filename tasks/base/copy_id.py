@@ -114,3 +114,19 @@ def check_name_unambiguous(name: str, ids: Sequence[str]) -> None:
             f"{name!r} matches {len(ids)} snapshots: {', '.join(ids[:4])}{', ...' if len(ids) > 4 else ''}",
             remedy="give the complete id",
         )
+
+
+#: In a list of removed snapshots, it stands for the stored changes.
+CHANGES_NAME = "changes"
+_MAX_NAMED_SNAPSHOTS = 10
+
+
+def describe_removed(names: Sequence[str]) -> str:
+    """Name what retention has removed; of many snapshots, only the first and the last."""
+    snapshot_ids = sorted(name for name in names if name != CHANGES_NAME)
+    parts = list(snapshot_ids)
+    if len(snapshot_ids) > _MAX_NAMED_SNAPSHOTS:
+        parts = [f"{len(snapshot_ids)} snapshots from {snapshot_ids[0]} to {snapshot_ids[-1]}"]
+    if CHANGES_NAME in names:
+        parts.append("old changes")
+    return ", ".join(parts) or "nothing"

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from tasks.data.copies import find_snapshot
 from tasks.data.snapshots import Catalog, CatalogEntry
-from tasks.data.snapshots.verify import DrillRecord, list_recorded_drills
+from tasks.data.snapshots.verify import DrillRecord
 from tasks.errors import EtcdFlowsError
 from tasks.health.checks.application_certificates import read_application_certificates
 from tasks.health.observe import Observation
@@ -56,7 +56,7 @@ def read_member_figures(observation: Observation) -> MemberFigures:
 
 def find_backup_figures(catalogs: Sequence[Catalog]) -> BackupFigures:
     """Return the newest backup and the last drill."""
-    drill = next((drill for drill in list_recorded_drills(catalogs) if not drill.problem), None)
+    drill = next((drill for drill in DrillRecord.list_in(catalogs) if not drill.problem), None)
     if not catalogs:
         return BackupFigures()
     try:

@@ -5,7 +5,6 @@ from functools import partial
 
 import pytest
 
-from tasks.data.copies.loss_text import describe_loss
 from tests.support.robustness.rules import Rule, Violation
 from tests.support.robustness.simulated_histories import (
     FIRST,
@@ -24,6 +23,7 @@ from tests.support.robustness.simulated_histories import (
     check_split_cluster,
     cut_power,
     decline_damaged_backup,
+    describe_loss,
     end_healthy,
     finish_killed_rollback,
     follow_advice,

@@ -20,7 +20,7 @@ from tasks.data.snapshots.database import DatabaseContents
 from tasks.data.snapshots.repository import newest_stored_time
 from tasks.data.snapshots.segments.chains import SegmentIndex
 from tasks.data.snapshots.stores.directory import DirectoryStore
-from tasks.machines.etcd.members import GrantedLease
+from tasks.machines.etcd.leases import GrantedLease
 from tasks.operations.backup.resume_point import find_outdated_base_snapshot, find_resume_point
 from tasks.operations.backup.snapshot_tables import summarize_catalog
 from tasks.operations.restore.contents import REVOKED_TTL_BY_LEASE_OPTION, snapshot_contents_notes

@@ -3,9 +3,8 @@
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 
-from deployments.cli.output import truncate_rows
 from tasks.base.messages import Command, Message, Options, Wording
-from tasks.base.output.blocks import Block, CommandLine, Headline, Table, Text
+from tasks.base.output.blocks import Block, CommandLine, Headline, Table, Text, truncate_rows
 from tasks.base.output.keys import KeyName
 from tasks.base.output.report import RenderOnly, Report, ReportPart
 from tasks.base.output.units import format_size, format_time

@@ -11,10 +11,10 @@ import click
 from deployments.cli.cluster_files import load_cluster_with_secrets
 from deployments.cli.command_builder import CommandWithProgress, cluster_argument, json_option, with_flow_options
 from deployments.cli.options import scratch_option, show_secrets_option, snapshot_argument, store_option
-from deployments.cli.output import print_blocks, print_data, print_report, truncate_rows
+from deployments.cli.output import print_blocks, print_data, print_report
 from flows.declarations.backups import RestoreKeys
 from tasks.base.messages import Command, Message
-from tasks.base.output.blocks import Block, Headline, Notes, Table
+from tasks.base.output.blocks import Block, Headline, Notes, Table, truncate_rows
 from tasks.base.output.keys import KeyName, format_key, parse_key_argument
 from tasks.base.output.report import Report, ReportPart
 from tasks.base.output.units import format_size, plural

@@ -184,3 +184,15 @@ def add_spacing(blocks: Iterable[Block]) -> list[Block]:
     if spaced and spaced[-1] == blank:
         spaced.pop()
     return spaced
+
+
+#: Maximum rows of a table as text; --json contains all.
+_MAX_ROWS = 40
+
+
+def truncate_rows(rows: Sequence[Sequence[object]]) -> list[Sequence[object]]:
+    """Keep the first rows of a long table, and add a row with the number of the others."""
+    if len(rows) <= _MAX_ROWS:
+        return list(rows)
+    empty_cells = [""] * (len(rows[0]) - 1)
+    return [*rows[:_MAX_ROWS], (f"... and {len(rows) - _MAX_ROWS} more (--json shows all)", *empty_cells)]

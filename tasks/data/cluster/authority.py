@@ -6,10 +6,10 @@ from datetime import UTC, datetime
 from functools import partial
 
 from tasks.base.config.cluster import Cluster, Host
-from tasks.base.messages import Command, Message, Wording
+from tasks.base.messages import Command, Message
 from tasks.base.output.progress import emit
 from tasks.data.cluster.facts import certificate_fact_query
-from tasks.data.snapshots import Catalog, CatalogEntry, Keyring, Repository, newer_bundle_errors, open_repository
+from tasks.data.snapshots import Catalog, CatalogEntry, Keyring, Repository, open_repository
 from tasks.errors import EtcdFlowsError, StoreUnavailable
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.hosts.gather import read_host_facts
@@ -102,7 +102,7 @@ def _import_ca_from_bundle(cluster: Cluster, facts: Mapping[str, HostFacts], sto
     import_ca_key(cluster.pki, bundle.files["ca.key"])
     emit("info", f"recovered the CA from the bundle of snapshot {snapshot.id} into {cluster.pki.state_dir}")
     ensure_operator_certificate(cluster, load_ca(cluster.pki))
-    if not fingerprints and (doubt := _describe_later_backups(repository, snapshots[0])):
+    if not fingerprints and (doubt := repository.describe_later_backups(snapshots[0])):
         consequence = Message(
             "if it was replaced since, clients no longer trust this one, and whoever had its key has access again; "
             "in that case, replace it once the cluster serves: ",
@@ -122,16 +122,6 @@ def _has_ca_in_newest_backups(repository: Repository, fingerprints: Collection[s
         except EtcdFlowsError:
             return False
     return True
-
-
-def _describe_later_backups(repository: Repository, snapshot: CatalogEntry) -> Wording:
-    """Why a backup after this one may have been taken with another CA; empty if there is no sign of that."""
-    newest_backups = [catalog.newest_backup for catalog in repository.catalogs if catalog.newest_backup]
-    if any(backup.taken_at > snapshot.taken_at for backup in newest_backups):
-        return "later backups do not have it"
-    if repository.failed:
-        return f"store {', '.join(repository.failed)} is unavailable"
-    return next((error.message for error in newer_bundle_errors(repository.catalogs, snapshot)), "")
 
 
 def find_ca_fingerprints(cluster: Cluster, facts: Mapping[str, HostFacts]) -> set[str]:

@@ -14,7 +14,7 @@ from tasks.base.findings import Finding
 from tasks.base.messages import Message
 from tasks.data.cluster.member_ids import find_members_left_behind
 from tasks.data.cluster.state import ClusterState
-from tasks.data.snapshots.database import describe_header_damage
+from tasks.data.snapshots.database import DatabaseReader
 from tasks.errors import Refused
 from tasks.machines.etcd.members import MemberListEntry, count_voters, match_hosts_to_members
 from tasks.machines.hosts.facts import HostFacts
@@ -270,7 +270,7 @@ def describe_database_damage(facts: HostFacts) -> str:
     data_dir = facts.data_dir
     if not data_dir.database_header:
         return ""
-    return describe_header_damage(data_dir.database_header, data_dir.database_bytes)
+    return DatabaseReader.describe_header_damage(data_dir.database_header, data_dir.database_bytes)
 
 
 def find_files_of_other_users(state: ClusterState) -> dict[str, list[str]]:

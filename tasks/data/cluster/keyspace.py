@@ -22,7 +22,7 @@ from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.etcd.errors import HistoryCompacted
 from tasks.machines.etcd.failover import MemberClients
 from tasks.machines.etcd.key_ranges import prefix_range_end
-from tasks.machines.etcd.members import GrantedLease
+from tasks.machines.etcd.leases import GrantedLease
 from tasks.machines.etcd.rpc import KeyPage, KeyValue
 from tasks.machines.etcd.startup import MEMBER_DISK_OVERHEAD_BYTES
 from tasks.machines.releases.etcd_tools import ensure_local_etcd_binaries, release_for_snapshot

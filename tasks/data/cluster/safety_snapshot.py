@@ -13,7 +13,7 @@ from tasks.base.output.progress import emit
 from tasks.base.overrides import Override
 from tasks.data.cluster.facts import read_current_timeline
 from tasks.data.cluster.state import ClusterState
-from tasks.data.snapshots import Manifest, save_snapshot, take_snapshot
+from tasks.data.snapshots import Manifest, take_snapshot
 from tasks.data.snapshots.database import Database
 from tasks.errors import EtcdFlowsError, Refused, SnapshotError, is_upload_withheld
 from tasks.machines.install.identity import timeline_to_sign
@@ -79,7 +79,7 @@ def _save_in_state_dir(cluster: Cluster, error: EtcdFlowsError) -> Database:
         make_private_dir(path.parent)
         path.touch(0o600)
         try:
-            saved = save_snapshot(cluster, path)
+            saved = Database.from_member(cluster, path)
             with path.open("rb") as file:
                 os.fsync(file.fileno())
             fsync_directory(path.parent)

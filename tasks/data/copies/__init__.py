@@ -37,14 +37,9 @@ lazy from tasks.data.copies.data_copy import DataCopy
 lazy from tasks.data.copies.latest import assess_newest_backup, find_snapshot, select_stored_state
 lazy from tasks.data.copies.loss import Loss
 lazy from tasks.data.copies.loss_report import LossModel
-lazy from tasks.data.copies.lost_keys import LostKeys, list_reported_lost_keys
-lazy from tasks.data.copies.missing_data import (
-    ClusterComparison,
-    MissingData,
-    compare_serving_cluster,
-    list_pin_reminders,
-)
-lazy from tasks.data.copies.new_backup import BackupComparison, compare_new_backup
+lazy from tasks.data.copies.lost_keys import LostKeys
+lazy from tasks.data.copies.missing_data import ClusterComparison, MissingData
+lazy from tasks.data.copies.new_backup import BackupComparison
 lazy from tasks.data.copies.old_directories import OldDirectories
 lazy from tasks.data.copies.previous_dirs import Replacement
 lazy from tasks.data.copies.restore_source import RestoreSource, SnapshotChoice
@@ -69,12 +64,8 @@ __all__ = [
     "RetentionDecisions",
     "SnapshotChoice",
     "assess_newest_backup",
-    "compare_new_backup",
-    "compare_serving_cluster",
     "fetch_source",
     "find_snapshot",
-    "list_pin_reminders",
-    "list_reported_lost_keys",
     "select_restore_source",
     "select_stored_state",
 ]

@@ -13,7 +13,7 @@ from tasks.base.copy_id import CopyId
 from tasks.data.copies.data_copy import DataCopy
 from tasks.data.snapshots.database.file import DataDirProblem
 from tasks.data.snapshots.replay.log_tail import LoggedChange
-from tasks.machines.etcd.members import GrantedLease
+from tasks.machines.etcd.leases import GrantedLease
 from tasks.machines.etcd.users import AuthLoss
 
 UnreadReason = Literal[

@@ -4,15 +4,14 @@ Each line has a label: ``undone`` for writes that another copy still has, ``lost
 those at the end of a member's log, and ``unknown`` for what could not be read or compared.
 """
 
-from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import get_args
 
 from tasks.base.output.keys import format_key
-from tasks.base.output.units import describe_revisions, format_duration, format_time, plural
+from tasks.base.output.units import describe_revisions, format_time, plural
 from tasks.data.copies.data_copy import DataCopy
 from tasks.data.copies.loss import LoggedWrites, LogObstacle, Loss, PreviousHistory, UnreadCopy, UnreadReason
-from tasks.machines.etcd.members import GrantedLease
+from tasks.machines.etcd.leases import describe_leased_keys
 from tasks.machines.etcd.users import AuthLoss
 from tasks.machines.timelines.record import MIN_REVISION_BUMP
 
@@ -20,7 +19,6 @@ from tasks.machines.timelines.record import MIN_REVISION_BUMP
 LossLine = tuple[str, str]
 
 _MAX_LISTED_CHANGES = 10
-_MAX_LISTED_PREFIXES = 8
 _UNREAD_REASONS: dict[UnreadReason, str] = {
     "unreachable": "no response; any data stays on the host",
     "no-data": "the data is gone",
@@ -77,7 +75,7 @@ def describe_loss(loss: Loss, *, with_revisions: bool = False) -> list[LossLine]
     if loss.origin.auth_loss:
         lines.append(_AUTH_LINES[loss.origin.auth_loss])
     if loss.dropped_key_count:
-        leased_keys = _describe_leased_keys(loss.origin.dropped_leases)
+        leased_keys = describe_leased_keys(loss.origin.dropped_leases)
         lines.append(("lost", f"keys with a lease, which clients have to create again: {leased_keys}"))
     if loss.is_planned and loss.has_later_writes and not loss.has_open_files:
         lines.append(("lost", "whatever clients write from now on; the members' files were deleted or replaced"))
@@ -204,25 +202,3 @@ def _explain_unknown_copy(copy: UnreadCopy, loss: Loss) -> str:
     if copy.reason == "log-not-read" and copy.name in (loss.to_store or ()):
         return f"{_UNREAD_REASONS[copy.reason]}; it will be read after the restore"
     return _UNREAD_REASONS[copy.reason]
-
-
-def _describe_leased_keys(leases: Iterable[GrantedLease]) -> str:
-    """Return the number of keys of these leases and their TTLs, by prefix."""
-    ttls_by_prefix = defaultdict[str, list[int]](list)
-    for lease in leases:
-        for key in lease.keys:
-            ttls_by_prefix[_describe_key_prefix(key)].append(lease.ttl)
-    largest_groups = sorted(ttls_by_prefix.items(), key=lambda item: -len(item[1]))
-    descriptions = []
-    for prefix, ttls in largest_groups[:_MAX_LISTED_PREFIXES]:
-        span = " to ".join(map(format_duration, sorted({min(ttls), max(ttls)})))
-        descriptions.append(f"{plural(len(ttls), 'key')} {prefix} (TTL {span})")
-    if rest := sum(len(ttls) for _, ttls in largest_groups[_MAX_LISTED_PREFIXES:]):
-        descriptions.append(f"{plural(rest, 'key')} elsewhere")
-    return ", ".join(descriptions)
-
-
-def _describe_key_prefix(key: bytes) -> str:
-    """``below /service/main/``: the first two parts of a path. Other names are not shown, since they may be secrets."""
-    parts = format_key(key).split("/")
-    return f"below {'/'.join(parts[: min(len(parts) - 1, 3)])}/" if len(parts) > 1 else "without a path"

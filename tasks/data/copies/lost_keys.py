@@ -49,6 +49,18 @@ class LostKeys:
             "to see what was deleted: ", self.compare_command(cluster), "; if that was on purpose: ", unpin_command
         )
 
+    @classmethod
+    def list_reported_in(cls, catalogs: Sequence[Catalog]) -> list[LostKeys]:
+        """Return the losses whose backups are still pinned for that reason; the most recent first."""
+        reasons = {
+            entry.id: pin.reason
+            for catalog in catalogs
+            for entry in catalog.entries
+            for pin in _find_automatic_pins(entry)
+            if pin.id in entry.status.pins
+        }
+        return [cls(snapshot_id, reasons[snapshot_id]) for snapshot_id in sorted(reasons, reverse=True)]
+
 
 def find_newly_lost_keys(catalogs: Iterable[Catalog], manifest: Manifest) -> LostKeys | None:
     """Return the loss that a new backup shows; None if there is none, or if it has been reported before."""
@@ -71,18 +83,6 @@ def find_newly_lost_keys(catalogs: Iterable[Catalog], manifest: Manifest) -> Los
         if keys and keys > 2 * manifest.keys and keys - manifest.keys >= MIN_LOST_KEYS:
             return LostKeys(snapshot_id, f"only {manifest.keys} of {keys} are left in {manifest.id}")
     return None
-
-
-def list_reported_lost_keys(catalogs: Sequence[Catalog]) -> list[LostKeys]:
-    """Return the losses whose backups are still pinned for that reason; the most recent first."""
-    reasons = {
-        entry.id: pin.reason
-        for catalog in catalogs
-        for entry in catalog.entries
-        for pin in _find_automatic_pins(entry)
-        if pin.id in entry.status.pins
-    }
-    return [LostKeys(snapshot_id, reasons[snapshot_id]) for snapshot_id in sorted(reasons, reverse=True)]
 
 
 def _find_automatic_pins(entry: CatalogEntry) -> list[Pin]:

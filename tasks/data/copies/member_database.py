@@ -11,7 +11,6 @@ from tasks.base.output.progress import emit
 from tasks.data.cluster.state import ClusterState
 from tasks.data.snapshots.capture.data_dir_reader import DataDirReader
 from tasks.data.snapshots.capture.member import build_source_facts, manifest_members_from_config
-from tasks.data.snapshots.capture.tasks import save_snapshot
 from tasks.data.snapshots.database.file import Database
 from tasks.errors import EtcdFlowsError, SnapshotError
 from tasks.machines.etcd.members import MemberStatus
@@ -38,7 +37,8 @@ def read_member_database(state: ClusterState, member: MemberStatus, reader: Data
 def _request_snapshot(state: ClusterState, member: MemberStatus, scratch: Path) -> Database:
     directory = scratch / f"member-{member.name}"
     directory.mkdir(mode=0o700, exist_ok=True)
-    return save_snapshot(state.cluster.with_only_hosts([member.name]), directory / "snapshot.db").verify(state.cluster)
+    only_member = state.cluster.with_only_hosts([member.name])
+    return Database.from_member(only_member, directory / "snapshot.db").verify(state.cluster)
 
 
 def _copy_idle_files(state: ClusterState, member: MemberStatus, reader: DataDirReader) -> Database | None:

@@ -82,36 +82,45 @@ class ClusterComparison(NamedTuple):
     findings: Sequence[Finding] = ()
     recording_errors: Sequence[EtcdFlowsError] = ()
 
+    @classmethod
+    def compare(cls, survey: CopySurvey, *, deep: bool = False) -> ClusterComparison:
+        """Compare the serving cluster with all heads; not if none serves.
 
-def compare_serving_cluster(survey: CopySurvey, *, deep: bool = False) -> ClusterComparison:
-    """Compare the serving cluster with all heads; not if none serves.
+        Args:
+            deep: Compare the newest snapshots at any size, even if they have to be fetched for that.
+        """
+        members, serving = survey.members, survey.members.serving
+        if serving is None:
+            return cls()
+        survey.members = replace(members, are_hashes_required=deep)
+        survey.compare_members_with_stores()
+        # Where the advice would be to replace the cluster's data, a hash is required at any size.
+        findings = list(look_for_reset(survey, serving, members.read_cluster_hash, deep=deep))
+        _compare_with_marked_snapshots(survey, serving)
+        survey.look_for_restore_by_hand(serving.name, members.read_cluster_hash)
+        survey.record_hashes(serving)
 
-    Args:
-        deep: Compare the newest snapshots at any size, even if they have to be fetched for that.
-    """
-    members, serving = survey.members, survey.members.serving
-    if serving is None:
-        return ClusterComparison()
-    survey.members = replace(members, are_hashes_required=deep)
-    survey.compare_members_with_stores()
-    # Where the advice would be to replace the cluster's data, a hash is required at any size.
-    findings = list(look_for_reset(survey, serving, members.read_cluster_hash, deep=deep))
-    _compare_with_marked_snapshots(survey, serving)
-    survey.look_for_restore_by_hand(serving.name, members.read_cluster_hash)
-    survey.record_hashes(serving)
+        inventory = survey.take_inventory()
+        findings += _report_restore_by_hand(survey.cluster, inventory, inventory.get(serving.name))
+        findings += list_outvoted_reminders(survey.cluster, inventory)
+        findings += _report_gaps(survey.cluster, [*find_uncompared_ids(inventory, survey.stored, datetime.now(UTC))])
+        # A member that has the same leader, such as a learner, may only have answered later.
+        heads = [
+            head
+            for head in inventory.heads_missing_from(serving.name)
+            if head.kind != "member" or head.host not in members.serving_names
+        ]
+        missing = MissingData(tuple(heads), serving, tuple(members.copies), inventory.outvoted) if heads else None
+        return cls(missing, findings, survey.recording_errors)
 
-    inventory = survey.take_inventory()
-    findings += _report_restore_by_hand(survey.cluster, inventory, inventory.get(serving.name))
-    findings += list_outvoted_reminders(survey.cluster, inventory)
-    findings += _report_gaps(survey.cluster, [*find_uncompared_ids(inventory, survey.stored, datetime.now(UTC))])
-    # A member that has the same leader, such as a learner, may only have answered later.
-    heads = [
-        head
-        for head in inventory.heads_missing_from(serving.name)
-        if head.kind != "member" or head.host not in members.serving_names
-    ]
-    missing = MissingData(tuple(heads), serving, tuple(members.copies), inventory.outvoted) if heads else None
-    return ClusterComparison(missing, findings, survey.recording_errors)
+    @staticmethod
+    def list_pin_reminders(cluster: Cluster, catalogs: Sequence[Catalog]) -> list[Finding]:
+        """Return a warning for each snapshot that is pinned since it may have writes that the cluster lacks. Pure."""
+        findings = []
+        for snapshot_id, reason in sorted(_find_pins_about_data(catalogs).items()):
+            unpin = Message("if none is needed: ", Command("snapshots unpin", snapshot_id, cluster=cluster))
+            findings.append(_build_reminder(cluster, snapshot_id, f"{reason}, and is pinned as {snapshot_id}", unpin))
+        return findings
 
 
 def _compare_with_marked_snapshots(survey: CopySurvey, serving: DataCopy) -> None:
@@ -164,15 +173,6 @@ def list_outvoted_reminders(cluster: Cluster, inventory: Inventory) -> list[Find
         )
         confirmation = Message("if the cluster's data is right, confirm that: ", build_confirmation_command(cluster))
         findings.append(_build_reminder(cluster, copy.name, text, confirmation))
-    return findings
-
-
-def list_pin_reminders(cluster: Cluster, catalogs: Sequence[Catalog]) -> list[Finding]:
-    """Return a warning for each snapshot that was pinned since it may have writes that the cluster lacks. Pure."""
-    findings = []
-    for snapshot_id, reason in sorted(_find_pins_about_data(catalogs).items()):
-        unpin = Message("if none is needed: ", Command("snapshots unpin", snapshot_id, cluster=cluster))
-        findings.append(_build_reminder(cluster, snapshot_id, f"{reason}, and is pinned as {snapshot_id}", unpin))
     return findings
 
 

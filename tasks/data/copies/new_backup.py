@@ -53,41 +53,44 @@ class BackupComparison:
     recording_errors: Sequence[EtcdFlowsError] = ()
     catalogs: Sequence[Catalog] = field(default=(), repr=False)
 
+    @classmethod
+    def compare(cls, repository: Repository, manifest: Manifest, source: MemberAddress) -> BackupComparison:
+        """Compare a backup with the others in its stores, record the result there, and publish events about it.
 
-def compare_new_backup(repository: Repository, manifest: Manifest, source: MemberAddress) -> BackupComparison:
-    """Compare a backup with the others in its stores, record the result there, and publish events about it.
+        A store that can't be read is left out: retention, which follows, reports that.
+        """
+        cluster = repository.cluster
+        witness_records = read_witness_records(cluster)
+        repository = repository.read()
+        survey = CopySurvey(
+            cluster, repository.filter_by_cluster_uuid(manifest.cluster_uuid).catalogs, repository=repository
+        )
+        if manifest.id not in survey.stored.entries:
+            return cls()
+        read_hash, read_revision = partial(read_source_hash, source), partial(get_cluster_revision, source)
+        ask = partial(has_witness, source, manifest.etcd_cluster_id)
+        comparison = compare_backup_with_earlier_ones(survey, manifest.id, read_hash, read_revision, ask)
+        if manifest.had_quorum and not survey.recording_errors:
+            revoke_earlier_witnesses(survey, manifest.id, source, repository.stores, witness_records)
+        if missing_data := comparison.missing_data:
+            next_step = Command("check-cluster", cluster=cluster)
+            publish_fault("changes.replaced", cluster.name, missing_data, next_step)
 
-    A store that can't be read is left out: retention, which follows, reports that.
-    """
-    cluster = repository.cluster
-    witness_records = read_witness_records(cluster)
-    repository = repository.read()
-    survey = CopySurvey(
-        cluster, repository.filter_by_cluster_uuid(manifest.cluster_uuid).catalogs, repository=repository
-    )
-    if manifest.id not in survey.stored.entries:
-        return BackupComparison()
-    read_hash, read_revision = partial(read_source_hash, source), partial(get_cluster_revision, source)
-    ask = partial(has_witness, source, manifest.etcd_cluster_id)
-    comparison = compare_backup_with_earlier_ones(survey, manifest.id, read_hash, read_revision, ask)
-    if manifest.had_quorum and not survey.recording_errors:
-        revoke_earlier_witnesses(survey, manifest.id, source, repository.stores, witness_records)
-    if missing_data := comparison.missing_data:
-        next_step = Command("check-cluster", cluster=cluster)
-        publish_fault("changes.replaced", cluster.name, missing_data, next_step)
-
-    if lost_keys := find_newly_lost_keys(survey.catalogs, manifest):
-        entries = (entry for catalog in survey.catalogs for entry in catalog.entries)
-        pinned = next(entry.manifest for entry in entries if entry.id == lost_keys.snapshot)
-        survey.record([Pin.create(pinned, datetime.now(UTC), lost_keys.reason, is_for_lost_keys=True)])
-        publish_fault("keys.lost", cluster.name, lost_keys.text, lost_keys.compare_command(cluster), cause=pinned.id)
-    reminders = list_outvoted_reminders(cluster, survey.take_inventory())
-    # A survey lacks the snapshots of other clusters with this name, and does not apply new pins to its entries.
-    is_whole = all(
-        len(own.entries) == len(read.entries) for own, read in zip(survey.catalogs, repository.catalogs, strict=True)
-    )
-    catalogs = survey.catalogs if is_whole and not lost_keys and not missing_data else ()
-    return BackupComparison(missing_data, comparison.given_up, lost_keys, reminders, survey.recording_errors, catalogs)
+        if lost_keys := find_newly_lost_keys(survey.catalogs, manifest):
+            entries = (entry for catalog in survey.catalogs for entry in catalog.entries)
+            pinned = next(entry.manifest for entry in entries if entry.id == lost_keys.snapshot)
+            survey.record([Pin.create(pinned, datetime.now(UTC), lost_keys.reason, is_for_lost_keys=True)])
+            publish_fault(
+                "keys.lost", cluster.name, lost_keys.text, lost_keys.compare_command(cluster), cause=pinned.id
+            )
+        reminders = list_outvoted_reminders(cluster, survey.take_inventory())
+        # A survey lacks the snapshots of other clusters with this name, and does not apply new pins to its entries.
+        is_whole = all(
+            len(own.entries) == len(read.entries)
+            for own, read in zip(survey.catalogs, repository.catalogs, strict=True)
+        )
+        catalogs = survey.catalogs if is_whole and not lost_keys and not missing_data else ()
+        return cls(missing_data, comparison.given_up, lost_keys, reminders, survey.recording_errors, catalogs)
 
 
 def compare_backup_with_earlier_ones(

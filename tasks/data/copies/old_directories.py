@@ -129,7 +129,7 @@ class OldDirectories:
             return StoredDataDir(preserve_database(self.state, database, _REASON.format(name)))
 
     def find_prepared_heads(self, host_name: str) -> set[str]:
-        """Return the paths of a host's prepared directories that have writes which no other copy on the hosts has. Pure.
+        """Return the paths of a host's prepared directories with writes that no other copy on the hosts has. Pure.
 
         No store is read, so a snapshot may have these writes. prune-data-dirs finds that out.
         """

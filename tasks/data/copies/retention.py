@@ -32,7 +32,7 @@ from tasks.data.copies.retention_rules import RetentionCandidate, decide_retenti
 from tasks.data.copies.stored_copies import list_stored_copies
 from tasks.data.copies.witnesses import find_uncompared_ids
 from tasks.data.snapshots.catalog import Catalog, IgnoredManifest
-from tasks.data.snapshots.verify.drills import list_recorded_drills
+from tasks.data.snapshots.verify.drills import DrillRecord
 
 
 def assess_snapshots(
@@ -90,7 +90,7 @@ def may_expire_changes(catalog: Catalog, other_catalogs: Sequence[Catalog], now:
 def list_retention_candidates(catalog: Catalog) -> list[RetentionCandidate]:
     """Return the snapshots of a store, also those whose manifests are ignored, without comparing them."""
     base_ids = find_possible_base_snapshot_ids(catalog)
-    last_drill = next(iter(list_recorded_drills([catalog])), None)
+    last_drill = next(iter(DrillRecord.list_in([catalog])), None)
     candidates = [
         RetentionCandidate(
             entry.id,

@@ -38,7 +38,7 @@ from tasks.data.copies.stored_copies import StoredCopies, list_stored_copies
 from tasks.data.snapshots.catalog import Catalog
 from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.format.marks import Mark
-from tasks.data.snapshots.repository import Repository, open_repository, open_stored_database
+from tasks.data.snapshots.repository import Repository, open_repository
 from tasks.errors import EtcdFlowsError, StoreError
 from tasks.machines.etcd.members import HashKV
 
@@ -177,7 +177,7 @@ class CopySurvey:
         current_hash = read_comparable_hash(read_hash, snapshot.revision, snapshot.hash)
         self.add_hash(current.name, current_hash)
         if current_hash and not are_comparable(current_hash, snapshot.hash):
-            with open_stored_database(self.cluster, self.catalogs, self.stored.entries[snapshot.name]) as database:
+            with Repository.open_database(self.cluster, self.catalogs, self.stored.entries[snapshot.name]) as database:
                 self.add_hash(snapshot.name, database.compute_hash_like(self.cluster, current_hash))
         return compare_copies(self._with_read_hashes(current), self._with_read_hashes(snapshot))
 
@@ -207,7 +207,7 @@ class CopySurvey:
         if first_hash is None or first_hash.compact_revision != first_hash.revision:
             return
         with (
-            open_stored_database(self.cluster, self.catalogs, self.stored.entries[snapshot.name]) as database,
+            Repository.open_database(self.cluster, self.catalogs, self.stored.entries[snapshot.name]) as database,
             database.serve(self.cluster, bump=first_hash.revision - database.contents.last_record) as client,
         ):
             own_hash = client.hash_kv(first_hash.revision)

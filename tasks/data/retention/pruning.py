@@ -76,6 +76,68 @@ class PruneReview:
     removed: Mapping[str, Sequence[str]] = field(default_factory=dict)
     swept: Mapping[str, Sequence[str]] = field(default_factory=dict)
 
+    @staticmethod
+    @task("review-retention")
+    def of_stores(
+        repository: Repository,
+        named_ids: Collection[str] = (),
+        *,
+        is_manual: bool = False,
+        allows_mass_removal: bool = False,
+        known_catalogs: Sequence[Catalog] = (),
+    ) -> PruneReview:
+        """Read all stores in parallel, decide which snapshots to keep, and publish the decisions as artifacts.
+
+        Args:
+            named_ids: Snapshots to remove although no rule removes them.
+            is_manual: Whether this follows anything else than a scheduled backup. If there are scheduled backups, only
+                those remove snapshots.
+            allows_mass_removal: Whether the operator has accepted that most of a store is removed.
+            known_catalogs: Those that this run has just read. They are enough to find that there is nothing to remove.
+
+        Raises:
+            InputError, Refused: A named snapshot does not exist, or must be kept.
+        """
+        cluster, stores = repository.cluster, repository.stores
+        clocks, clock_errors = _read_host_clocks(cluster.hosts)
+        now = choose_retention_time(datetime.now(UTC), clocks.values())
+        hosts = [host for host in cluster.hosts if host.name not in clock_errors]
+        if not cluster.file_status.history.lines:
+            histories = read_host_histories(cluster, (host for host in cluster.hosts if host.name in clocks))
+            cluster = replace(cluster, file_status=judge_cluster_file(cluster, *histories))
+        read_timelines = partial(read_recorded_timelines, cluster, hosts)
+        decide = partial(_review_catalogs, cluster, stores, now, named_ids, allows_mass_removal=allows_mass_removal)
+        catalogs, errors = _read_catalogs(cluster, stores, known_catalogs, use_cache=not named_ids)
+        store_reviews, errors = decide(catalogs, errors, read_timelines() if named_ids else ())
+        is_left_to_schedule = is_manual and any(has_recent_scheduled_backup(review) for review in store_reviews)
+        if not named_ids and not is_left_to_schedule and plan_prune(cluster.name, store_reviews).steps:
+            # Nothing is removed on the word of a cache, or of an earlier listing: what is kept has to be there now.
+            try:
+                timelines = read_timelines()
+            except Refused as refusal:
+                store_reviews, errors = (), dict.fromkeys(stores, refusal)
+            else:
+                store_reviews, errors = decide(*_read_catalogs(cluster, stores, use_cache=False), timelines)
+        paused = list_withheld_stores(cluster, (review.catalog for review in store_reviews))
+        for name in paused.keys() & {review.store for review in store_reviews}:
+            emit("warning", Message(f"{name}: retention is paused: ", paused[name].message))
+        read_catalogs = [review.catalog for review in store_reviews]
+        if (status := judge_by_catalogs(cluster, read_catalogs)).outdated:
+            remedy = advise_on_outdated_file(cluster, status, read_catalogs)
+            emit("warning", Message(f"retention is paused, since {status.describe()}; ", remedy))
+        for name, error in errors.items():
+            emit("warning", Message(f"{name}: ", error.message))
+
+        if is_left_to_schedule:
+            prune_command = Command("prune-snapshots", cluster=cluster)
+            emit(
+                "detail",
+                Message("old snapshots are removed by the next scheduled backup, or by ", prune_command.in_backticks),
+            )
+        plan = plan_prune(cluster.name, store_reviews)
+        _publish_decisions(plan, store_reviews)
+        return PruneReview(repository, plan, store_reviews, errors, now, is_left_to_schedule)
+
     @property
     def warnings(self) -> list[Message]:
         """Where retention has stopped, and which snapshots are still dated in the future, each with what to do."""
@@ -97,68 +159,6 @@ class PruneReview:
         store = self.repository.stores[name]
         yield from prune_store(store, tuple(step for step in self.plan.steps if step.host == name))
         sweep_store(store, self.reviewed_at)
-
-
-@task("review-retention")
-def review_stores(
-    repository: Repository,
-    named_ids: Collection[str] = (),
-    *,
-    is_manual: bool = False,
-    allows_mass_removal: bool = False,
-    known_catalogs: Sequence[Catalog] = (),
-) -> PruneReview:
-    """Read all stores in parallel, decide which snapshots to keep, and publish the decisions as artifacts.
-
-    Args:
-        named_ids: Snapshots to remove although no rule removes them.
-        is_manual: Whether this follows anything else than a scheduled backup. If there are scheduled backups, only
-            those remove snapshots.
-        allows_mass_removal: Whether the operator has accepted that most of a store is removed.
-        known_catalogs: Those that this run has just read. They are enough to find that there is nothing to remove.
-
-    Raises:
-        InputError, Refused: A named snapshot does not exist, or must be kept.
-    """
-    cluster, stores = repository.cluster, repository.stores
-    clocks, clock_errors = _read_host_clocks(cluster.hosts)
-    now = choose_retention_time(datetime.now(UTC), clocks.values())
-    hosts = [host for host in cluster.hosts if host.name not in clock_errors]
-    if not cluster.file_status.history.lines:
-        histories = read_host_histories(cluster, (host for host in cluster.hosts if host.name in clocks))
-        cluster = replace(cluster, file_status=judge_cluster_file(cluster, *histories))
-    read_timelines = partial(read_recorded_timelines, cluster, hosts)
-    decide = partial(_review_catalogs, cluster, stores, now, named_ids, allows_mass_removal=allows_mass_removal)
-    catalogs, errors = _read_catalogs(cluster, stores, known_catalogs, use_cache=not named_ids)
-    store_reviews, errors = decide(catalogs, errors, read_timelines() if named_ids else ())
-    is_left_to_schedule = is_manual and any(has_recent_scheduled_backup(review) for review in store_reviews)
-    if not named_ids and not is_left_to_schedule and plan_prune(cluster.name, store_reviews).steps:
-        # Nothing is removed on the word of a cache, or of an earlier listing: what is kept has to be there now.
-        try:
-            timelines = read_timelines()
-        except Refused as refusal:
-            store_reviews, errors = (), dict.fromkeys(stores, refusal)
-        else:
-            store_reviews, errors = decide(*_read_catalogs(cluster, stores, use_cache=False), timelines)
-    paused = list_withheld_stores(cluster, (review.catalog for review in store_reviews))
-    for name in paused.keys() & {review.store for review in store_reviews}:
-        emit("warning", Message(f"{name}: retention is paused: ", paused[name].message))
-    read_catalogs = [review.catalog for review in store_reviews]
-    if (status := judge_by_catalogs(cluster, read_catalogs)).outdated:
-        remedy = advise_on_outdated_file(cluster, status, read_catalogs)
-        emit("warning", Message(f"retention is paused, since {status.describe()}; ", remedy))
-    for name, error in errors.items():
-        emit("warning", Message(f"{name}: ", error.message))
-
-    if is_left_to_schedule:
-        prune_command = Command("prune-snapshots", cluster=cluster)
-        emit(
-            "detail",
-            Message("old snapshots are removed by the next scheduled backup, or by ", prune_command.in_backticks),
-        )
-    plan = plan_prune(cluster.name, store_reviews)
-    _publish_decisions(plan, store_reviews)
-    return PruneReview(repository, plan, store_reviews, errors, now, is_left_to_schedule)
 
 
 def _read_catalogs(
@@ -189,7 +189,7 @@ def _review_catalogs(
     *,
     allows_mass_removal: bool,
 ) -> tuple[tuple[RetentionReview, ...], dict[str, EtcdFlowsError]]:
-    """Return the reviews, and the errors of all stores that have none; see :func:`review_stores`."""
+    """Return the reviews, and the errors of all stores that have none; see :meth:`PruneReview.of_stores`."""
     ids_to_remove = _select_named_copies(catalogs, named_ids)
     reviews_by_store, review_errors = collect_results(
         {

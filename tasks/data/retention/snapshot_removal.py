@@ -14,7 +14,7 @@ from textwrap import shorten
 from tasks.base.config.backup_age import is_future_dated
 from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.config.snapshots import ContinuousBackupSettings, RetentionSettings
-from tasks.base.copy_id import check_name_unambiguous, shorten_snapshot_id
+from tasks.base.copy_id import CHANGES_NAME, check_name_unambiguous, describe_removed, shorten_snapshot_id
 from tasks.base.messages import Command, Message, Options, Wording, join_messages
 from tasks.base.output.blocks import Table
 from tasks.base.output.progress import emit
@@ -41,9 +41,6 @@ from tasks.machines.timelines.record import Timeline
 MAX_CAPTURE_DURATION = timedelta(days=2)
 
 PRUNE_FLOW_NAME = "prune-snapshots"
-#: Name of the step that removes stored changes; the others have the id of their snapshot.
-_CHANGES_STEP = "changes"
-_MAX_NAMED_SNAPSHOTS = 10
 #: Maximum rows of a table of snapshots; ``--json`` has all.
 MAX_TABLE_ROWS = 200
 #: Maximum characters for what is wrong with a snapshot; ``snapshots show`` prints all of it.
@@ -233,17 +230,6 @@ def prune_store(store: SnapshotStore, steps: tuple[Step, ...]) -> Iterator[str]:
         emit("done", summary, host=store.name)
 
 
-def describe_removed(step_names: Sequence[str]) -> str:
-    """Name what steps of :func:`plan_prune` have removed; of many snapshots, only the first and the last."""
-    snapshot_ids = sorted(name for name in step_names if name != _CHANGES_STEP)
-    parts = list(snapshot_ids)
-    if len(snapshot_ids) > _MAX_NAMED_SNAPSHOTS:
-        parts = [f"{len(snapshot_ids)} snapshots from {snapshot_ids[0]} to {snapshot_ids[-1]}"]
-    if _CHANGES_STEP in step_names:
-        parts.append("old changes")
-    return ", ".join(parts) or "nothing"
-
-
 def find_expired_segments(catalog: Catalog, settings: ContinuousBackupSettings, now: datetime) -> list[ChangeSegment]:
     """Return the segments that are too old to keep.
 
@@ -352,7 +338,7 @@ def _orphan_removal_step(review: RetentionReview, snapshot_id: str) -> Step:
 
 def _segment_removal_step(review: RetentionReview, segments: Sequence[ChangeSegment]) -> Step:
     action = RemoveStoreObjects(
-        _CHANGES_STEP, tuple(segment.key for segment in segments), sum(segment.bytes for segment in segments)
+        CHANGES_NAME, tuple(segment.key for segment in segments), sum(segment.bytes for segment in segments)
     )
     until = RecoveryTarget(time=max(segment.ended for segment in segments))
     summary = f"remove {plural(len(segments), 'file')} with changes until {until} ({format_size(action.bytes)})"

@@ -13,23 +13,22 @@ Each name is imported when it is first used. A database on this machine has a fr
 
 lazy from tasks.data.snapshots.bundle.current_file import advise_on_outdated_file, judge_by_catalogs, judge_cluster_file
 lazy from tasks.data.snapshots.bundle.recovery_bundle import RecoveryBundle
-lazy from tasks.data.snapshots.bundle.search import find_recovery_bundle, newer_bundle_errors
+lazy from tasks.data.snapshots.bundle.search import find_recovery_bundle
 lazy from tasks.data.snapshots.capture.change_watcher import ChangeWatcher
 lazy from tasks.data.snapshots.capture.member import open_snapshot_capture
 lazy from tasks.data.snapshots.capture.segment_backlog import SegmentWriter
-lazy from tasks.data.snapshots.capture.tasks import save_snapshot, take_snapshot
-lazy from tasks.data.snapshots.capture.upload import BackupRequest, CompletedBackup, StoredSnapshot
+lazy from tasks.data.snapshots.capture.tasks import take_snapshot
+lazy from tasks.data.snapshots.capture.upload import BackupRequest, CompletedBackup
 lazy from tasks.data.snapshots.catalog import Catalog, CatalogEntry, CatalogState, IgnoredManifest
 lazy from tasks.data.snapshots.download.store_copy import StoreCopy
-lazy from tasks.data.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
 lazy from tasks.data.snapshots.format.manifest import Manifest, SnapshotKind
 lazy from tasks.data.snapshots.format.marks import VerificationLevel, VerifiedContents
 lazy from tasks.data.snapshots.keyring import Keyring
-lazy from tasks.data.snapshots.repository import Repository, open_repository, open_stored_database
+lazy from tasks.data.snapshots.repository import Repository, open_repository
 lazy from tasks.data.snapshots.repository.sign_again import SignatureReplacement
 lazy from tasks.data.snapshots.segments.files import ChangeSegment, SegmentContents
 lazy from tasks.data.snapshots.segments.packing import pack_changes
-lazy from tasks.data.snapshots.stores.phase import StorePhase, StoreResults
+lazy from tasks.data.snapshots.stores.phase import StorePhase
 
 __all__ = [
     "BackupRequest",
@@ -39,8 +38,6 @@ __all__ = [
     "ChangeSegment",
     "ChangeWatcher",
     "CompletedBackup",
-    "DecryptionKeys",
-    "EncryptionKeys",
     "IgnoredManifest",
     "Keyring",
     "Manifest",
@@ -52,19 +49,14 @@ __all__ = [
     "SnapshotKind",
     "StoreCopy",
     "StorePhase",
-    "StoreResults",
-    "StoredSnapshot",
     "VerificationLevel",
     "VerifiedContents",
     "advise_on_outdated_file",
     "find_recovery_bundle",
     "judge_by_catalogs",
     "judge_cluster_file",
-    "newer_bundle_errors",
     "open_repository",
     "open_snapshot_capture",
-    "open_stored_database",
     "pack_changes",
-    "save_snapshot",
     "take_snapshot",
 ]

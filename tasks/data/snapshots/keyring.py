@@ -2,10 +2,13 @@
 
 from collections.abc import Iterable
 from contextlib import suppress
+from pathlib import Path
 
 from tasks.base.config.cluster import Cluster
-from tasks.base.config.secrets import resolve_secret
+from tasks.base.config.secrets import SecretRef, resolve_secret
 from tasks.data.snapshots.format.age_keys import (
+    DecryptionKeys,
+    EncryptionKeys,
     find_decryption_keys,
     load_decryption_keys,
     load_encryption_keys,
@@ -55,6 +58,16 @@ class Keyring:
         """Return them, after checking that they are valid, and fit this machine's age key if it has one."""
         keys = load_encryption_keys(self._settings)
         return keys.recipients if keys else ()
+
+    @staticmethod
+    def check_recipients(recipients: tuple[str, ...]) -> None:
+        """Check that these are public age keys."""
+        EncryptionKeys(recipients)
+
+    @staticmethod
+    def read_recipients(file: Path) -> tuple[str, ...]:
+        """Return the public keys of the age keys in a file."""
+        return DecryptionKeys(resolve_secret(SecretRef("file", str(file)))).public_keys
 
     @property
     def has_age_key(self) -> bool:

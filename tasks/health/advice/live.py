@@ -13,7 +13,7 @@ from tasks.data.cluster.hashes import get_compaction_hashes
 from tasks.data.cluster.member_probe import find_closed_members, probe_members, source_address_findings, try_handshakes
 from tasks.data.cluster.quorum import Quorum
 from tasks.data.cluster.state import ClusterState
-from tasks.data.copies import ClusterComparison, CopySurvey, compare_serving_cluster
+from tasks.data.copies import ClusterComparison, CopySurvey
 from tasks.data.snapshots import Catalog
 from tasks.errors import EtcdFlowsError, join_reasons
 from tasks.health.advice.diagnoses import diagnose
@@ -71,14 +71,14 @@ def compare_with_heads(
 
     Args:
         catalogs: The catalogs from :func:`~tasks.health.advice.newest_backup.read_backups`.
-        deep: See :func:`~tasks.data.copies.compare_serving_cluster`.
+        deep: See :meth:`~tasks.data.copies.ClusterComparison.compare`.
         do_members_agree: Whether they were just seen to have the same data.
     """
     if not evidence.state.views or evidence.lock_owner:
         return ClusterComparison()
     survey = CopySurvey.start(evidence.state, catalogs, has_hosts=evidence.has_hosts)
     survey.members = replace(survey.members, do_members_agree=do_members_agree)
-    return compare_serving_cluster(survey, deep=deep)
+    return ClusterComparison.compare(survey, deep=deep)
 
 
 def look_closer(evidence: Evidence) -> Evidence:

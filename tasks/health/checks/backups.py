@@ -11,7 +11,7 @@ from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.promises import CAN_BE_RESTORED, HAS_DATA, IS_BACKED_UP
 from tasks.base.output.units import format_time
 from tasks.base.run import task
-from tasks.data.copies import ClusterComparison, list_pin_reminders, list_reported_lost_keys
+from tasks.data.copies import ClusterComparison, LostKeys
 from tasks.data.snapshots import Catalog, Keyring
 from tasks.errors import EtcdFlowsError, Refused, StoreElsewhere, UnusableNewerData, join_reasons, join_remedies
 from tasks.health.advice.evidence import NewestBackup
@@ -66,14 +66,14 @@ def _comparison_findings(observation: Observation) -> Iterator[Finding]:
     missing, findings, recording_errors = compare_with_copies(observation)
     if missing:
         yield Finding.error(missing.description)
-    yield from list_pin_reminders(observation.cluster, observation.catalogs)
+    yield from ClusterComparison.list_pin_reminders(observation.cluster, observation.catalogs)
     yield from findings
     for error in recording_errors:
         yield Finding.from_error("warning", error, "later checks may not notice what this one has seen: ")
 
 
 def _lost_key_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> list[Finding]:
-    return [Finding.warning(report.text, report.remedy(cluster)) for report in list_reported_lost_keys(catalogs)]
+    return [Finding.warning(report.text, report.remedy(cluster)) for report in LostKeys.list_reported_in(catalogs)]
 
 
 def _withheld_store_findings(observation: Observation) -> list[Finding]:

@@ -1,7 +1,7 @@
 """What the stores show about whether their backups can be restored."""
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from datetime import MINYEAR, UTC, datetime
+from datetime import MINYEAR, UTC, datetime, timedelta
 
 from tasks.base.config.backup_age import max_backup_age_for_cron
 from tasks.base.config.cluster import Cluster
@@ -11,24 +11,41 @@ from tasks.base.messages import Command, Message
 from tasks.base.output.promises import CAN_BE_RESTORED
 from tasks.base.output.units import format_time, plural
 from tasks.data.snapshots import Catalog, CatalogEntry, IgnoredManifest
-from tasks.data.snapshots.verify import (
-    MAX_UNREAD_DAYS,
-    list_overdue_copies,
-    list_recorded_drills,
-    list_unverified_marks,
-)
+from tasks.data.snapshots.verify import DrillRecord
 from tasks.health.model import AnyCheck, Check
 from tasks.health.observe import stored_catalogs
 
+#: A copy that was not read for this many days is reported.
+MAX_UNREAD_DAYS = 30
 
-def _unverified_mark_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> list[Finding]:
-    return [Finding.warning(mark.text, mark.remedy(cluster)) for mark in list_unverified_marks(catalogs)]
+
+def unverified_mark_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> list[Finding]:
+    """Warn of each snapshot with a mark that no trusted key has signed, the newest first; it counts as a pin."""
+    findings = dict[str, Finding]()
+    for entry in (entry for catalog in catalogs for entry in catalog.entries):
+        for problem in entry.list_warnings("unverified-mark"):
+            text = Message(
+                f"a record about {entry.id} in {entry.store} can't be verified (",
+                problem.reason,
+                "); it may say that a drill or a verification has failed, or that the cluster lacks data of that "
+                "snapshot",
+            )
+            remedy = Message(
+                "find out who wrote or changed it; ",
+                Command("snapshots show", entry.id, cluster=cluster).in_backticks,
+                " has its name, and ",
+                Command("restore-drill", cluster=cluster).in_backticks,
+                " tests the newest backup. The snapshot is kept until you run: ",
+                Command("snapshots acknowledge", entry.id, cluster=cluster),
+            )
+            findings.setdefault(entry.id, Finding.warning(text, remedy))
+    return [findings[snapshot_id] for snapshot_id in sorted(findings, reverse=True)]
 
 
 def drill_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> Iterator[Finding]:
     """Yield that the last drill has failed, or that the next is overdue: one that can't start leaves no record."""
     drill_command = Command("restore-drill", cluster=cluster)
-    last = next(iter(list_recorded_drills(catalogs)), None)
+    last = next(iter(DrillRecord.list_in(catalogs)), None)
     if last and last.problem:
         text = f"the last drill, with {last.snapshot_id}, failed at {format_time(last.ended_at)}: {last.problem}"
         backup_command = Command("snapshot-backup", cluster=cluster)
@@ -124,6 +141,13 @@ def _advise_acceptance(cluster: Cluster, copy: CatalogEntry) -> Message:
     return Message(f"to end the warning about {copy.id}: ", acknowledge)
 
 
+def list_overdue_copies(catalog: Catalog, now: datetime) -> list[CatalogEntry]:
+    """Return the valid copies that should have been read again long ago, unless it is known why they were not."""
+    limit = timedelta(days=MAX_UNREAD_DAYS)
+    entries = [entry for entry in catalog.entries if not entry.invalid_reason and not entry.list_problems("unreadable")]
+    return [entry for entry in entries if entry.measure_unread_time(now) > limit]
+
+
 def _overdue_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> Iterator[Finding]:
     """An operator who has turned the schedule off has chosen not to know, and is only reminded of that."""
     level: FindingLevel = "warning" if cluster.snapshots.verify_schedule else "skipped"
@@ -147,7 +171,7 @@ def restorability_check(check_id: str, judge: Callable[[Cluster, Sequence[Catalo
 
 
 CHECKS = (
-    restorability_check("restore/marks", _unverified_mark_findings),
+    restorability_check("restore/marks", unverified_mark_findings),
     restorability_check("restore/drill", drill_findings),
     restorability_check("restore/damage", damage_findings),
     restorability_check("restore/manifests", _ignored_manifest_findings),

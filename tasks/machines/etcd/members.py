@@ -3,7 +3,7 @@
 import posixpath
 import re
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
@@ -311,15 +311,6 @@ class AuthStatus:
 
     is_enabled: bool
     revision: UInt64
-
-
-@dataclass(frozen=True)
-class GrantedLease:
-    """A lease, and the live keys that are deleted with it."""
-
-    id: str  # hexadecimal, as etcdctl prints it
-    ttl: int  # seconds that were granted
-    keys: tuple[bytes, ...] = field(default=(), repr=False)
 
 
 #: The status of a cluster that has never had a user or a role.

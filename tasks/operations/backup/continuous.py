@@ -28,7 +28,7 @@ from tasks.base.output.progress import emit
 from tasks.base.run import current_run, task
 from tasks.data.cluster.locking import capture_lock
 from tasks.data.copies import CopySurvey
-from tasks.data.retention import review_stores
+from tasks.data.retention import PruneReview
 from tasks.data.snapshots import (
     ChangeWatcher,
     Keyring,
@@ -416,6 +416,6 @@ def renew_base_snapshot(recorder: ChangeRecorder, damage: str) -> None:
                 reason = damage or f"the changes since {outdated_id} are large or cover more than a day"
                 with capture_lock(recorder.cluster, "continuous-backup"):
                     recorder.add_snapshot(reason)
-                review_stores(repository, is_manual=True).apply()
+                PruneReview.of_stores(repository, is_manual=True).apply()
     except EtcdFlowsError as error:
         emit("warning", Message("could not create a full snapshot, or remove old ones: ", error.message))

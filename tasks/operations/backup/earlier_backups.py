@@ -3,16 +3,16 @@
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message
 from tasks.base.output.progress import emit
-from tasks.data.copies import compare_new_backup
+from tasks.data.copies import BackupComparison
 from tasks.data.snapshots import CompletedBackup, Repository
 from tasks.errors import EtcdFlowsError
 
 
 def warn_if_backup_lacks_data(cluster: Cluster, backup: CompletedBackup) -> None:
-    """Like :func:`compare_new_backup`, for a flow that continues whatever the result is."""
+    """Like :meth:`BackupComparison.compare`, for a flow that continues whatever the result is."""
     try:
         with Repository.connect(cluster) as repository:
-            comparison = compare_new_backup(repository.select(backup.manifests), backup.manifest, backup.address)
+            comparison = BackupComparison.compare(repository.select(backup.manifests), backup.manifest, backup.address)
     except EtcdFlowsError as error:
         emit("warning", Message(f"{backup.manifest.id} was not compared with earlier snapshots: ", error.message))
         return

@@ -4,7 +4,7 @@
 return work on one :class:`Backup`.
 """
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -16,8 +16,8 @@ from tasks.base.output.progress import emit
 from tasks.base.output.units import format_age, format_size, plural
 from tasks.base.run import Pending
 from tasks.data.cluster.commands import build_confirmation_command
-from tasks.data.copies import BackupComparison, compare_new_backup
-from tasks.data.retention import PruneReview, review_stores
+from tasks.data.copies import BackupComparison
+from tasks.data.retention import PruneReview
 from tasks.data.snapshots import (
     BackupRequest,
     Catalog,
@@ -25,9 +25,7 @@ from tasks.data.snapshots import (
     Keyring,
     Repository,
     SnapshotKind,
-    StoredSnapshot,
     StorePhase,
-    StoreResults,
     VerificationLevel,
 )
 from tasks.data.snapshots.verify import verify_and_record
@@ -36,7 +34,7 @@ from tasks.machines.etcd.connect import ReachableMembers, get_capture_method
 from tasks.machines.etcd.ranking import find_members_with_other_writes, select_largest_cluster
 from tasks.machines.hosts.lock import ClusterLock
 from tasks.machines.parallel import collect_results
-from tasks.machines.plans.model import PhaseFailure, Recovery, RunContext, Step
+from tasks.machines.plans.model import PhaseFailure, Plan, Recovery, RunContext, Step
 from tasks.machines.plans.phases import ClusterPhase
 from tasks.machines.timelines.record import Timeline
 
@@ -58,7 +56,7 @@ class Backup:
         verification_errors: Why a copy could not be opened, by the store's name.
         comparison: What the snapshot lacks, compared with earlier ones.
         prune_review: What retention removes; None until that is decided.
-        store_results: What retention has removed, and the errors of uploads and removals.
+        removed, store_errors: What retention has removed, and the errors of uploads and removals, by store.
     """
 
     cluster: Cluster
@@ -75,9 +73,15 @@ class Backup:
     verification_errors: dict[str, EtcdFlowsError] = field(default_factory=dict, init=False)
     comparison: BackupComparison = field(default_factory=BackupComparison, init=False)
     prune_review: PruneReview | None = field(default=None, init=False)
-    store_results: StoreResults = field(default_factory=StoreResults, init=False)
+    removed: dict[str, list[str]] = field(default_factory=dict, init=False)
+    store_errors: dict[str, EtcdFlowsError] = field(default_factory=dict, init=False)
     #: The capture sets this; it does not exist before.
     snapshot: CompletedBackup = field(init=False)
+
+    def apply(self, plan: Plan) -> None:
+        """Run its phases."""
+        results = self.repository.apply(plan)
+        self.removed, self.store_errors = results.changed, results.errors
 
     @property
     def locations(self) -> dict[str, str]:
@@ -145,7 +149,7 @@ class Backup:
         failures += [error.text for error in self.comparison.recording_errors]
         for name, error in self.verification_errors.items():
             failures.append(Message(f"{name}: the snapshot could not be opened: ", error.text))
-        for name, error in self.store_results.errors.items():
+        for name, error in self.store_errors.items():
             if name in self.snapshot.manifests:
                 failures.append(Message(f"{name}: old snapshots were not removed: ", error.text))
         return failures
@@ -184,15 +188,15 @@ class UploadResults:
         self._futures[name].result()
         return ()
 
-    def record(self, snapshot: StoredSnapshot) -> None:
+    def record(self, stored_names: Collection[str], errors: Mapping[str, StoreError]) -> None:
         """End the tasks of the stores that have the snapshot, and of those that have failed."""
         for name, future in self._futures.items():
             if future.done():
                 continue
-            if name in snapshot.manifests:
+            if name in stored_names:
                 future.set_result(None)
-            elif name in snapshot.failed:
-                future.set_exception(snapshot.failed[name])
+            elif name in errors:
+                future.set_exception(errors[name])
 
     def fail_unfinished(self, cause: EtcdFlowsError) -> None:
         """Fail the tasks that are still waiting, since there will be no snapshot."""
@@ -273,15 +277,15 @@ def _capture_steps(backup: Backup) -> tuple[Step, ...]:
 
 
 def _capture(backup: Backup, uploads: UploadResults, _context: RunContext) -> None:
-    def on_stored(snapshot: StoredSnapshot) -> None:
-        uploads.record(snapshot)
+    def on_stored(stored_names: Collection[str], errors: Mapping[str, StoreError]) -> None:
+        uploads.record(stored_names, errors)
         if backup.lock:
             backup.lock.release()  # other stores may take hours longer
 
     request = BackupRequest(backup.cluster, backup.timeline, backup.kind, reason=backup.reason)
     request = replace(request, requested_by=backup.requested_by, is_confirmed=backup.is_confirmed, accept=backup.accept)
     backup.snapshot = backup.repository.save(request, backup.sources, on_stored)
-    uploads.record(backup.snapshot)
+    uploads.record(backup.snapshot.manifests, backup.snapshot.failed)
 
 
 # --- verify -----------------------------------------------------------------------------------------------------------
@@ -335,7 +339,7 @@ def plan_comparison(backup: Backup) -> ClusterPhase:
 
     def compare(_context: RunContext) -> None:
         manifest, source = backup.snapshot.manifest, backup.snapshot.address
-        backup.comparison = compare_new_backup(backup.stores_with_snapshot, manifest, source)
+        backup.comparison = BackupComparison.compare(backup.stores_with_snapshot, manifest, source)
 
     summary = "compare revisions, hashes, leases and key counts; if many keys are gone, pin the backup that has them"
     if backup.is_confirmed:
@@ -352,7 +356,7 @@ def plan_retention_review(backup: Backup) -> ClusterPhase:
 
     def review(_context: RunContext) -> None:
         is_manual = backup.snapshot.manifest.kind != "scheduled"
-        backup.prune_review = review_stores(
+        backup.prune_review = PruneReview.of_stores(
             backup.stores_with_snapshot, is_manual=is_manual, known_catalogs=backup.comparison.catalogs
         )
 

@@ -22,9 +22,9 @@ from tasks.base.local import state_dir as store
 from tasks.base.local.file_locks import try_lock
 from tasks.base.local.no_links import open_regular_file
 from tasks.data.clients.issued_certificates import IssuedCertificates
-from tasks.data.copies import list_reported_lost_keys
+from tasks.data.copies import LostKeys
 from tasks.data.snapshots import Catalog, VerificationLevel
-from tasks.data.snapshots.verify import list_recorded_drills
+from tasks.data.snapshots.verify import DrillRecord
 from tasks.errors import CommandFailed, EtcdFlowsError
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.ssh.scripts import FileWrite, build_write_files_script
@@ -194,7 +194,7 @@ def store_metrics(catalog: Catalog, now: datetime) -> MetricUpdate:
         "store_read_timestamp_seconds": now.timestamp(),
         "snapshots": len(backups),
         "snapshots_unsound": len(catalog.ignored) + sum(bool(entry.invalid_reason) for entry in catalog.entries),
-        "snapshots_with_lost_keys": len(list_reported_lost_keys([catalog])),
+        "snapshots_with_lost_keys": len(LostKeys.list_reported_in([catalog])),
         "snapshots_verified_timestamp_seconds": catalog.verified_since,
     }
     if newest := catalog.newest_backup:
@@ -281,7 +281,7 @@ def run_result_metrics(group: Literal["backup", "drill"], ended: datetime, secon
 
 def last_drill_metrics(catalogs: Iterable[Catalog]) -> MetricUpdate | None:
     """The last drill recorded next to the snapshots, wherever it was run; None if there is none."""
-    drills = list_recorded_drills(catalogs)
+    drills = DrillRecord.list_in(catalogs)
     if not drills:
         return None
     last = drills[0]

@@ -19,7 +19,7 @@ from tasks.base.overrides import Override
 from tasks.data.copies import RestoreSource
 from tasks.data.snapshots.database import DatabaseContents, DatabaseEdits
 from tasks.errors import Refused
-from tasks.machines.etcd.members import GrantedLease
+from tasks.machines.etcd.leases import GrantedLease, describe_leased_keys
 from tasks.machines.etcd.quota import QUOTA_FULL_RATIO, is_database_full
 from tasks.operations.restore.auth import PreviousAuth
 from tasks.operations.restore.login import describe_login_difference, plan_login_user

@@ -4,7 +4,7 @@ import socket
 from urllib.parse import urlsplit
 
 from tasks.base.config.cluster import Cluster, Host
-from tasks.data.snapshots.database import MemberFiles, restore_excerpt
+from tasks.data.snapshots.database import MemberFiles
 from tasks.machines.install.download import fetch_worker_tools
 from tasks.machines.releases.etcd_tools import LocalEtcdBinaries
 from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS, parse_version
@@ -17,7 +17,7 @@ _FIRST_VERSION_WITHOUT_LOOKUP = (3, 5, 6)  # source: netutil.urlsEqual
 def build_member_files(restore: Restore, host: Host) -> MemberFiles:
     """Let the cluster's version of etcdutl write the files of one member."""
     data, tools, first_index = restore.data, _fetch_etcdutl(restore.cluster, host), choose_first_index(restore)
-    return restore_excerpt(
+    return MemberFiles.from_excerpt(
         data.file, restore.excerpt, tools, data.timeline, host, bump=data.revision_bump, first_index=first_index
     )
 

@@ -6,8 +6,7 @@ from tasks.base.messages import Wording
 from tasks.base.output.units import format_size, format_time
 from tasks.data.copies import LossModel
 from tasks.data.kubernetes.api_server import find_api_servers
-from tasks.data.snapshots.database import describe_salvage
-from tasks.data.snapshots.verify import list_unverified_marks
+from tasks.health.checks.stored_backups import unverified_mark_findings
 from tasks.machines.hosts.static_pods import parse_kubernetes_version, sort_kubernetes_versions
 from tasks.machines.install.unmanaged import has_v2_api_enabled
 from tasks.operations.restore.model import Restore
@@ -17,11 +16,11 @@ from tasks.operations.restore.previous_data import compute_planned_loss
 def restore_notes(restore: Restore) -> Iterator[Wording]:
     """All notes, the most important first."""
     cluster, facts = restore.cluster, restore.state.facts
-    if salvage_verdict := restore.data.source.contents.salvage_verdict:
-        yield describe_salvage(salvage_verdict)
+    if salvage_note := restore.data.source.contents.salvage_note:
+        yield salvage_note
     others = restore.data.source.others
     yield from (error.message for error in others.unusable_data)
-    yield from (record.text for record in list_unverified_marks(others.catalogs))
+    yield from (finding.text for finding in unverified_mark_findings(cluster, others.catalogs))
     if restore.data.timeline.clone:
         yield "it becomes a separate cluster; its revisions are not raised, so clients of the original must not use it"
     elif not restore.data.revision_bump:

@@ -13,7 +13,7 @@ from tasks.base.messages import Message
 from tasks.base.output.progress import emit
 from tasks.data.cluster.state import ClusterState, data_dir_timeline_number, unmanaged_timeline_number
 from tasks.data.copies import RestoreSource
-from tasks.data.snapshots import Catalog, CatalogEntry, open_stored_database
+from tasks.data.snapshots import Catalog, CatalogEntry, Repository
 from tasks.data.snapshots.database import DatabaseReader, StoredUsers
 from tasks.errors import EtcdFlowsError
 from tasks.machines.etcd.members import UNUSED_AUTH, AuthStatus
@@ -133,7 +133,7 @@ def _read_snapshot[T](
     emit("info", f"fetching {entry.id}, the newest snapshot, to see who had access")
     with (
         suppress(EtcdFlowsError),
-        open_stored_database(owner, catalogs, entry) as database,
+        Repository.open_database(owner, catalogs, entry) as database,
         DatabaseReader.open(database.path) as reader,
     ):
         return read_file(reader)

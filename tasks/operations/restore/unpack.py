@@ -1,12 +1,11 @@
 """Place a snapshot's data on a host, next to the data in use, which is not changed."""
 
 import shlex
-from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
 from tasks.base.config.cluster import Host
-from tasks.data.snapshots.database import MemberFiles, PaddedFile
+from tasks.data.snapshots.database import MemberFiles
 from tasks.errors import CommandFailed
 from tasks.machines.hosts.kinds import get_host_kind
 from tasks.machines.install.data_dirs import base_data_dir_script, write_record_copy
@@ -103,18 +102,14 @@ class UnpackSnapshot:
 
 def create_data_dir(shell: Shell, data: RestoredData, member_files: MemberFiles) -> None:
     """Create the new data directory on a host. If an attempt that was given up has taken the file, send it again."""
-    host, (patch, files) = shell.host, member_files
-    files += (
-        PaddedFile("new-pages", patch.new_pages, len(patch.new_pages)),
-        PaddedFile("meta-pages", patch.meta_pages, len(patch.meta_pages)),
-    )
+    host = shell.host
     write_record_copy(shell, data.timeline.for_member(host.name))
     owner_shell = shell.as_owner_of(host.paths.data_dir)
     unpack = partial(
         owner_shell.run,
-        unpack_snapshot_script(host, data, patch.offset, files),
-        stdin=[file.content for file in files],
-        timeout=timeout_for_bytes(len(patch.new_pages)) + _SYNC_SECONDS,
+        unpack_snapshot_script(host, data, member_files),
+        stdin=[file.content for file in member_files.with_patch],
+        timeout=timeout_for_bytes(len(member_files.patch.new_pages)) + _SYNC_SECONDS,
         what="unpacking",
     )
     try:
@@ -129,12 +124,9 @@ def create_data_dir(shell: Shell, data: RestoredData, member_files: MemberFiles)
 _UNPACK_SCRIPT = load_script(__file__, "unpack.sh")
 
 
-def unpack_snapshot_script(host: Host, data: RestoredData, offset: int, files: Sequence[PaddedFile]) -> str:
-    """A script that creates the new data directory; it reads the contents of the files.
-
-    Args:
-        offset: Where the new pages of the patch start.
-    """
+def unpack_snapshot_script(host: Host, data: RestoredData, member_files: MemberFiles) -> str:
+    """A script that creates the new data directory; it reads the contents of the files, with those of the patch."""
+    offset, files = member_files.patch.offset, member_files.with_patch
     values = shell_assignments(
         base=host.paths.data_dir, new=data.data_dir(host), file=pushed_snapshot_path(host, data), offset=str(offset)
     )

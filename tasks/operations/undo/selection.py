@@ -14,7 +14,7 @@ from tasks.data.kubernetes.keys import (
     resource_key_prefixes,
 )
 from tasks.errors import InputError
-from tasks.machines.etcd.members import GrantedLease
+from tasks.machines.etcd.leases import GrantedLease
 
 #: Up to this number, keys are read one by one; more of them are read in ranges.
 _MAX_SINGLE_KEYS = 1000

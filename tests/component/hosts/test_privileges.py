@@ -15,9 +15,10 @@ import pytest
 
 from tasks.base.config.ownership import describe_foreign_control
 from tasks.data.cluster.state import build_cluster_state
-from tasks.data.snapshots.database import MemberFiles, PaddedFile
+from tasks.data.snapshots.database import MemberFiles
 from tasks.data.snapshots.database.contents import DatabaseDigest
 from tasks.data.snapshots.database.excerpt import DatabasePatch
+from tasks.data.snapshots.database.member_files import PaddedFile
 from tasks.errors import CommandFailed, CommandTimeout, EtcdFlowsError
 from tasks.health.advice.diagnoses import diagnose
 from tasks.health.advice.evidence import Evidence

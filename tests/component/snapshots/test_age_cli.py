@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from tasks.base.config.secrets import Secret
-from tasks.data.snapshots import DecryptionKeys, EncryptionKeys
 from tasks.data.snapshots.capture.pipeline import stream_snapshot_to_stores
+from tasks.data.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
 from tasks.data.snapshots.format.codec import SnapshotCodec
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tests.support.skips import not_run

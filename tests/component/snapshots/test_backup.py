@@ -12,10 +12,10 @@ import pytest
 
 from tasks.base.config.secrets import Secret
 from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
-from tasks.data.snapshots import DecryptionKeys, EncryptionKeys
 from tasks.data.snapshots.bundle.recovery_bundle import open_recovery_bundle, recovery_bundle_key
 from tasks.data.snapshots.capture.pipeline import UploadProgress
 from tasks.data.snapshots.download.fetch import download_snapshot
+from tasks.data.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
 from tasks.data.snapshots.stores.base import ObjectInfo, ObjectUpload, SnapshotStore
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import SnapshotError, StoreError

@@ -12,7 +12,8 @@ from flows.restore_drill import run_drill
 from tasks.base.config.release import ReleaseSpec
 from tasks.base.config.secrets import Secret
 from tasks.base.output.progress import subscribe_to_progress
-from tasks.data.snapshots import CatalogEntry, DecryptionKeys, EncryptionKeys
+from tasks.data.snapshots import CatalogEntry
+from tasks.data.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.data.snapshots.verify import Drill, DrillOutcome
 from tasks.data.snapshots.verify.integrity import record_verification

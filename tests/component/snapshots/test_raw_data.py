@@ -13,10 +13,12 @@ import pytest
 
 from tasks.data.copies.last_writes import get_log_position, list_logged_writes
 from tasks.data.snapshots.capture.data_dir_reader import DataDirReader
-from tasks.data.snapshots.database import Database, Doubt, salvage_database
+from tasks.data.snapshots.database import Database
 from tasks.data.snapshots.database.bolt_file import META_PAGES_BYTES
 from tasks.data.snapshots.database.contents import CHECKSUM_TRAILER_BYTES, SECTOR_BYTES, read_database_contents
 from tasks.data.snapshots.replay import records
+from tasks.data.snapshots.salvage.index import Doubt
+from tasks.data.snapshots.salvage.snapshot import salvage_database
 from tasks.errors import SnapshotDamaged
 from tasks.machines.hosts.data_dir_files import MEMBER_DB_PATH
 from tasks.machines.install.data_dir_listing import list_local_data_dir, list_remote_data_dir

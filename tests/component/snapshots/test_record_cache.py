@@ -13,7 +13,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.config.snapshots import RetentionSettings, SigningSettings
 from tasks.base.run import Run
 from tasks.data.copies import SnapshotChoice
-from tasks.data.retention import review_stores
+from tasks.data.retention import PruneReview
 from tasks.data.snapshots import Catalog, Manifest, Repository
 from tasks.data.snapshots.format.manifest import manifest_key
 from tasks.data.snapshots.format.marks import Pin, write_mark
@@ -144,11 +144,11 @@ def test_the_verification_reads_the_store_itself_and_later_commands_know_its_res
 def test_retention_reads_the_store_itself_only_before_it_removes_something(site: Site) -> None:
     stores, catalog = {"offsite": site.store}, site.read()
     site.proxy.requests.clear()
-    assert not review_stores(Repository(site.make_cluster(last=9), stores), known_catalogs=[catalog]).plan.steps
+    assert not PruneReview.of_stores(Repository(site.make_cluster(last=9), stores), known_catalogs=[catalog]).plan.steps
     assert site.proxy.requests == []
 
     site.refuse(manifest_key(site.manifests[2].id))  # so the second one is among the last two
-    review = review_stores(Repository(site.make_cluster(last=2), stores), known_catalogs=[catalog])
+    review = PruneReview.of_stores(Repository(site.make_cluster(last=2), stores), known_catalogs=[catalog])
     assert [step.name for step in review.plan.steps] == [site.manifests[0].id]
 
 

@@ -16,7 +16,6 @@ from pathlib import Path
 import pytest
 
 from tasks.base.config.recovery_target import FALLBACK_LEASE_TTL_SECONDS
-from tasks.data.snapshots.database import salvage_database
 from tasks.data.snapshots.database.bolt_file import (
     BRANCH_ELEMENT,
     BRANCH_PAGE,
@@ -31,6 +30,7 @@ from tasks.data.snapshots.database.bolt_file import (
 )
 from tasks.data.snapshots.database.contents import CHECKSUM_TRAILER_BYTES, append_checksum, read_database_contents
 from tasks.data.snapshots.salvage.pages import DamagedFile
+from tasks.data.snapshots.salvage.snapshot import salvage_database
 from tasks.data.snapshots.verify.temporary_member import TEMP_MEMBER_RESTORE_FLAGS
 from tasks.errors import InputError, SnapshotDamaged
 from tasks.machines.hosts.data_dir_files import MEMBER_DB_PATH

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from tasks.data.snapshots.database import salvage_database
 from tasks.data.snapshots.database.contents import read_database_contents
 from tasks.data.snapshots.replay import records
+from tasks.data.snapshots.salvage.snapshot import salvage_database
 from tasks.errors import ReleaseError
 from tasks.machines.hosts.data_dir_files import MEMBER_DB_PATH
 from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION

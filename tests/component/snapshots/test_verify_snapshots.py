@@ -14,8 +14,8 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from tasks.base.local.state_dir import hold_local_command_lock
-from tasks.data.snapshots import EncryptionKeys
 from tasks.data.snapshots.catalog import read_catalog
+from tasks.data.snapshots.format.age_keys import EncryptionKeys
 from tasks.data.snapshots.format.signing import format_public_key
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.directory import DirectoryStore

@@ -5,10 +5,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
-from tasks.data.snapshots import BackupRequest, CatalogEntry, CompletedBackup, EncryptionKeys, open_snapshot_capture
+from tasks.data.snapshots import BackupRequest, CatalogEntry, CompletedBackup, open_snapshot_capture
 from tasks.data.snapshots.capture.pipeline import UploadProgress
 from tasks.data.snapshots.capture.upload import UploadTarget, take_and_store_snapshot
 from tasks.data.snapshots.catalog import read_catalog
+from tasks.data.snapshots.format.age_keys import EncryptionKeys
 from tasks.data.snapshots.format.signing import format_public_key
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.machines.etcd.connect import find_reachable_members

@@ -6,8 +6,8 @@ from pathlib import Path
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.release import ReleaseSpec
-from tasks.data.snapshots import EncryptionKeys
 from tasks.data.snapshots.bundle.recovery_bundle import make_recovery_bundle
+from tasks.data.snapshots.format.age_keys import EncryptionKeys
 from tasks.machines.hosts.control_plane_files import ControlPlaneFiles
 from tasks.machines.pki.authority import create_ca
 from tests.support.snapshots.encryption import RECIPIENTS

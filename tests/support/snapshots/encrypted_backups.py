@@ -12,8 +12,9 @@ from click.testing import Result
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.load import load_cluster
 from tasks.base.findings import Finding
-from tasks.data.snapshots import EncryptionKeys, Manifest, open_repository
+from tasks.data.snapshots import Manifest, open_repository
 from tasks.data.snapshots.bundle.recovery_bundle import recovery_bundle_key
+from tasks.data.snapshots.format.age_keys import EncryptionKeys
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.machines.pki.certificates import private_key_to_pem
 from tests.support.cli.outputs import assert_matches_schema, invoke

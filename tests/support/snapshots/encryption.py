@@ -5,8 +5,8 @@ from collections.abc import Callable, Iterator
 import pyrage
 
 from tasks.base.config.secrets import Secret
-from tasks.data.snapshots import DecryptionKeys, EncryptionKeys
 from tasks.data.snapshots.format.age import age_decrypt, age_encrypt
+from tasks.data.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
 from tasks.data.snapshots.format.codec import SnapshotCodec, compress_and_encrypt
 
 IDENTITY = "AGE-SECRET-KEY-1GFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPQ4EGAEX"

@@ -3,7 +3,8 @@
 from dataclasses import dataclass, replace
 
 from tasks.base.config.release import ReleaseSpec
-from tasks.data.snapshots import DecryptionKeys, Repository
+from tasks.data.snapshots import Repository
+from tasks.data.snapshots.format.age_keys import DecryptionKeys
 from tasks.data.snapshots.format.signing import SigningKey
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tests.support.config.etcd_specs import make_cluster

@@ -19,11 +19,12 @@ import pytest
 
 from tasks.base.config.release import RELEASES_VARIABLE, ReleaseSpec
 from tasks.base.protobuf_fields import iter_protobuf_fields, read_varint
-from tasks.data.snapshots.database import Doubt, Risk, salvage_database
 from tasks.data.snapshots.database.bolt_file import BUCKET_HEADER, BoltFile
 from tasks.data.snapshots.database.contents import read_compacted_revision
+from tasks.data.snapshots.salvage.index import Doubt
 from tasks.data.snapshots.salvage.items import get_revision
-from tasks.data.snapshots.salvage.verdict import Salvage
+from tasks.data.snapshots.salvage.snapshot import salvage_database
+from tasks.data.snapshots.salvage.verdict import Risk, Salvage
 from tasks.machines.etcd.rpc import KeyValue
 from tasks.machines.hosts.data_dir_files import MEMBER_DB_PATH
 from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS

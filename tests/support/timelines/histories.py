@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from tasks.base.config.snapshots import RetentionSettings
 from tasks.base.copy_id import CopyId
 from tasks.base.run import Run
-from tasks.data.copies import CopySurvey, DataCopy, MissingData, compare_serving_cluster
+from tasks.data.copies import ClusterComparison, CopySurvey, DataCopy, MissingData
 from tasks.data.copies.host_copies import RunningMembers
 from tasks.data.copies.inventory import Inventory
 from tasks.data.copies.new_backup import compare_backup_with_earlier_ones
@@ -121,7 +121,7 @@ class TimelineHistory:
         copy = DataCopy(CopyId("a"), "member", cluster_id, 0, revision, time, cluster_revision=revision, host="a")
         status = MemberStatus("a", "", "1", "1", cluster_id, "3.7.4", 1, 1, None, 1, 1, 1, False, revision, ())
         with self._survey(_ModelMembers(statuses={"a": status}, copies={"a": copy}, history=self)) as survey:
-            return compare_serving_cluster(survey).missing
+            return ClusterComparison.compare(survey).missing
 
     def write(self, amount: int) -> None:
         """Apply ``amount`` writes of clients."""

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tasks.data.retention import review_stores
+from tasks.data.retention import PruneReview
 from tasks.data.snapshots import Repository
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tests.support.snapshots.samples import sample_cluster
@@ -20,5 +20,5 @@ def test_not_even_an_old_safety_snapshot_is_removed(tmp_path: Path, settings: di
     safety = add_stored_snapshot(store, now - timedelta(days=40), kind="safety")
     for days in (3, 2, 1):
         add_stored_snapshot(store, now - timedelta(days=days), level="opened")
-    (review,) = review_stores(Repository(cluster, {"offsite": store})).store_reviews
+    (review,) = PruneReview.of_stores(Repository(cluster, {"offsite": store})).store_reviews
     assert review.decisions.ids_to_remove == (() if is_paused else (safety.id,))

@@ -161,7 +161,7 @@ def apply_backup(backup: Backup) -> BackupReport:
     plan = plan_backup(backup)
     with BackupPublisher(backup.cluster) as publisher:
         with backup_lock(backup):
-            backup.store_results = backup.repository.apply(plan)
+            backup.apply(plan)
         return BackupReport.from_backup(plan, backup, publisher.publish_result(backup))
 
 

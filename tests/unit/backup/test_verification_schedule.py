@@ -18,11 +18,12 @@ from tasks.data.snapshots import CatalogEntry, Repository
 from tasks.data.snapshots.bundle.recovery_bundle import recovery_bundle_key
 from tasks.data.snapshots.format.marks import MISSING_KEY_ID, make_verification_mark, write_mark
 from tasks.data.snapshots.stores.directory import DirectoryStore
-from tasks.data.snapshots.verify import list_overdue_copies, run, verify_copies
+from tasks.data.snapshots.verify import VerificationRun, run
 from tasks.data.snapshots.verify.integrity import VerificationResult, verify_snapshot_copy
 from tasks.data.snapshots.verify.rotation import assign_segments, select_due_copies
 from tasks.data.snapshots.verify.scrub import compare_snapshot_copy, record_intact_snapshot
 from tasks.errors import StoreError, StoreUnavailable
+from tasks.health.checks.stored_backups import list_overdue_copies
 from tests.support.cli.outputs import invoke
 from tests.support.snapshots.encrypted_backups import OBJECT_FAULTS, BackupMachine
 from tests.support.snapshots.encryption import IDENTITY, KEYS, OTHER_IDENTITY, RECIPIENT
@@ -95,10 +96,10 @@ def test_other_copies_are_verified_after_a_read_error_unless_the_store_is_unavai
     repository = replace(make_repository(machine.local), catalogs=(read_store_catalog(machine.local),))
     queue = select_due_copies(repository.catalogs, None, NOW)
     monkeypatch.setattr(run, "verify_snapshot_copy", lambda repository, entry, **_: check(repository, entry))
-    verification = verify_copies(repository, queue, time.monotonic() + 60)
+    verification = VerificationRun(queue).apply(repository, time.monotonic() + 60)
     assert verification.store_errors or verification.copies[0].has_failed
     assert sum(copy.passed for copy in verification.copies) == verified
-    assert verify_copies(repository, queue, time.monotonic() - 1).remaining_count == 3
+    assert VerificationRun(queue).apply(repository, time.monotonic() - 1).remaining_count == 3
 
 
 @pytest.mark.parametrize("identities", [[IDENTITY], []], ids=["with the age key", "without it"])

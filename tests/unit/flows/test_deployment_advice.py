@@ -84,7 +84,15 @@ def test_a_command_that_stays_a_command_keeps_its_flags() -> None:
 
 
 #: Texts with such flags that belong to a command which is typed in a shell.
-SHELL_COMMANDS = ("--no-pager", "--count-only", "NEW-FILE", "snapshots bundle", "--signer", "use the bundle of")
+SHELL_COMMANDS = (
+    "--no-pager",
+    "--count-only",
+    "NEW-FILE",
+    "snapshots bundle",
+    "--signer",
+    "use the bundle of",
+    "--initial-cluster",
+)
 
 
 def list_texts(module: Path) -> list[str]:

@@ -33,7 +33,7 @@ from tasks.base.config.load import load_cluster
 from tasks.base.config.snapshots import SigningSettings
 from tasks.base.output.events import INCIDENT_KINDS, EventName
 from tasks.base.output.incidents import Notification
-from tasks.data.copies import compare_new_backup
+from tasks.data.copies import BackupComparison
 from tasks.data.snapshots import Repository
 from tasks.data.snapshots.format.signing import ensure_signing_key
 from tasks.data.snapshots.stores.directory import DirectoryStore
@@ -87,7 +87,7 @@ def back_up_emptied_cluster(file: Path) -> None:
     add_stored_snapshot(store, now - timedelta(hours=3), key=key)
     add_backup(now - timedelta(hours=2), keys=5000)
     manifest = add_backup(now - timedelta(hours=1), keys=1)
-    compare_new_backup(Repository(cluster, {store.name: store}), manifest, cluster.hosts[0])
+    BackupComparison.compare(Repository(cluster, {store.name: store}), manifest, cluster.hosts[0])
 
 
 def fail_scheduled_run(_file: Path) -> None:

@@ -16,7 +16,8 @@ from tasks.data.copies import ClusterComparison, RestoreSource, SnapshotChoice
 from tasks.data.copies.restore_source import OtherCopies
 from tasks.data.snapshots.database import DatabaseContents
 from tasks.errors import EtcdFlowsError, Refused
-from tasks.machines.etcd.members import GrantedLease, ManifestMember
+from tasks.machines.etcd.leases import GrantedLease
+from tasks.machines.etcd.members import ManifestMember
 from tasks.machines.hosts.facts import FileFact, HostFacts
 from tasks.machines.install.host_steps import pending_hooks_path, unstored_data_path
 from tasks.machines.timelines.record import TimelineSource

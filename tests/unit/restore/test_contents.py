@@ -20,7 +20,8 @@ from tasks.data.snapshots.database.contents import edit_database, read_database_
 from tasks.data.snapshots.database.excerpt import compute_patch
 from tasks.data.snapshots.segments.rebuild import write_compacted_copy
 from tasks.errors import Refused
-from tasks.machines.etcd.members import WITNESS_TTL_SECONDS, AuthStatus, GrantedLease
+from tasks.machines.etcd.leases import GrantedLease
+from tasks.machines.etcd.members import WITNESS_TTL_SECONDS, AuthStatus
 from tasks.operations.restore.auth import PreviousAuth
 from tasks.operations.restore.checks import restore_source_errors
 from tasks.operations.restore.contents import (

@@ -11,7 +11,7 @@ from tasks.data.copies import DataCopy, Loss, LossModel
 from tasks.data.copies.loss import LoggedWrites, RestoredOrigin, ServedBackup, UnreadCopy
 from tasks.data.copies.loss_text import describe_loss, list_loss_statements
 from tasks.data.snapshots.replay.log_tail import LoggedChange
-from tasks.machines.etcd.members import GrantedLease
+from tasks.machines.etcd.leases import GrantedLease
 from tests.support.restore.restores import make_compared_copy
 from tests.support.robustness.printed_text import check_text
 

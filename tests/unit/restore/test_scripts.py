@@ -10,7 +10,9 @@ from unittest.mock import Mock
 import pytest
 
 from tasks.base.config.cluster import Host
-from tasks.data.snapshots.database import PaddedFile
+from tasks.data.snapshots.database import MemberFiles
+from tasks.data.snapshots.database.excerpt import DatabasePatch
+from tasks.data.snapshots.database.member_files import PaddedFile
 from tasks.machines.hosts.kinds.kill_timer import SAFE_TO_KILL_SCRIPT
 from tasks.machines.install.actions import member_wait_script, run_member_wait_script
 from tasks.machines.install.data_dirs import base_data_dir_script
@@ -46,15 +48,11 @@ def test_only_versions_that_survive_a_kill_may_be_killed(version: str, killable:
     assert (result.returncode == 0) is killable
 
 
-FILES = (
-    PaddedFile("member/wal/0.wal", b"log", 5),
-    PaddedFile("new-pages", b"new", 3),
-    PaddedFile("meta-pages", b"META", 4),
-)
+FILES = MemberFiles(DatabasePatch(10, b"new", b"META"), (PaddedFile("member/wal/0.wal", b"log", 5),))
 
 
 def start_unpacking(host: Host, data: RestoredData) -> subprocess.Popen[bytes]:
-    script = SCRIPT_FUNCTIONS + unpack_snapshot_script(host, data, 10, FILES)
+    script = SCRIPT_FUNCTIONS + unpack_snapshot_script(host, data, FILES)
     return subprocess.Popen(["sh", "-euc", script], stdin=subprocess.PIPE)
 
 

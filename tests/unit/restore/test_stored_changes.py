@@ -15,9 +15,10 @@ import pytest
 from tasks.base.config.cluster import Cluster
 from tasks.base.copy_id import new_snapshot_id
 from tasks.data.copies import SnapshotChoice
-from tasks.data.snapshots import EncryptionKeys, Repository
+from tasks.data.snapshots import Repository
 from tasks.data.snapshots.capture.segment_backlog import prepare_segment_backlog_dir
 from tasks.data.snapshots.download.fetch import prefetch_segments
+from tasks.data.snapshots.format.age_keys import EncryptionKeys
 from tasks.data.snapshots.format.signing import format_public_key
 from tasks.data.snapshots.segments.files import SEGMENT_KEY_PREFIX, encode_segment
 from tasks.data.snapshots.segments.packing import pack_and_verify_segments

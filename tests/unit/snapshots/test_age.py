@@ -8,9 +8,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tasks.base.config.secrets import Secret
-from tasks.data.snapshots import DecryptionKeys, EncryptionKeys
 from tasks.data.snapshots.format.age import age_decrypt, age_encrypt
-from tasks.data.snapshots.format.age_keys import load_decryption_keys, load_encryption_keys
+from tasks.data.snapshots.format.age_keys import (
+    DecryptionKeys,
+    EncryptionKeys,
+    load_decryption_keys,
+    load_encryption_keys,
+)
 from tasks.errors import DecryptionError, InputError, StoreUnavailable
 from tests.support.snapshots.encryption import (
     CHUNK,

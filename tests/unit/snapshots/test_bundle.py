@@ -6,8 +6,9 @@ import pytest
 
 from tasks.base.config.cluster import Cluster, MemberEndpoint
 from tasks.base.config.secrets import Secret
-from tasks.data.snapshots import DecryptionKeys, RecoveryBundle
+from tasks.data.snapshots import RecoveryBundle
 from tasks.data.snapshots.bundle.recovery_bundle import open_recovery_bundle
+from tasks.data.snapshots.format.age_keys import DecryptionKeys
 from tasks.errors import DecryptionError, ManifestError, PkiError, Refused, SnapshotError
 from tests.support.snapshots.bundles import FILE, cluster_with_ca, make_bundle
 from tests.support.snapshots.encryption import KEYS, OTHER_IDENTITY

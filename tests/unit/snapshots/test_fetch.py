@@ -13,8 +13,8 @@ import pyrage
 import pytest
 
 from tasks.base.config.secrets import Secret
-from tasks.data.snapshots import DecryptionKeys
 from tasks.data.snapshots.download.fetch import download_snapshot
+from tasks.data.snapshots.format.age_keys import DecryptionKeys
 from tasks.data.snapshots.format.codec import SnapshotCodec
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import (

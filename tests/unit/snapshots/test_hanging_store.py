@@ -80,7 +80,7 @@ def test_a_slow_store_does_not_hide_the_newest_snapshot(stores: Stores, monkeypa
         assert upload._store.name == "offsite" or unlocked.wait(60)
         return real(upload, sha256)
 
-    def unlock(_snapshot: object) -> None:
+    def unlock(*_results: object) -> None:
         latest.append(find_snapshot([read_store_catalog(store) for store in stores.all.values()], "latest").id)
         unlocked.set()
 

@@ -14,8 +14,8 @@ from tasks.base.config.snapshots import ContinuousBackupSettings, RetentionSetti
 from tasks.base.findings import Finding
 from tasks.data.copies.mass_removal import describe_mass_removal
 from tasks.data.copies.retention_rules import RetentionCandidate, decide_retention
-from tasks.data.retention import RetentionReview, retention_findings
-from tasks.data.retention.snapshot_removal import plan_prune, prune_store, review_retention
+from tasks.data.retention import retention_findings
+from tasks.data.retention.snapshot_removal import RetentionReview, plan_prune, prune_store, review_retention
 from tasks.data.snapshots.stores.base import ObjectInfo
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tests.support.cli.outputs import invoke

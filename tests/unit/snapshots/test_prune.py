@@ -11,10 +11,11 @@ import pytest
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.snapshots import ContinuousBackupSettings, RetentionSettings, SigningSettings
 from tasks.data.copies import find_snapshot
-from tasks.data.retention import RetentionReview, review_stores
+from tasks.data.retention import PruneReview
 from tasks.data.retention.object_removal import RemoveStoreObjects, remove_objects
 from tasks.data.retention.snapshot_removal import (
     MAX_CAPTURE_DURATION,
+    RetentionReview,
     plan_prune,
     resolve_snapshot_names,
     review_retention,
@@ -24,8 +25,8 @@ from tasks.data.snapshots.format.manifest import manifest_key
 from tasks.data.snapshots.format.marks import Pin, Unpin, write_mark
 from tasks.data.snapshots.stores.base import ObjectInfo
 from tasks.data.snapshots.stores.directory import DirectoryStore
-from tasks.data.snapshots.verify import list_unverified_marks
 from tasks.errors import InputError, Refused, StoreMissing, StoreUnavailable
+from tasks.health.checks.stored_backups import unverified_mark_findings
 from tasks.machines.plans.model import Plan
 from tasks.operations.backup.snapshot_tables import summarize_catalog
 from tests.support.config import etcd_specs
@@ -235,8 +236,9 @@ def test_an_unreadable_mark_causes_no_removal(store: DirectoryStore, failure: st
     with unreadable_objects(*(info.key for info in store.list(f"marks/{marked.id}/"))):
         review = review_store(store, last)
     assert review.decisions.ids_to_remove == ()
-    (record,) = list_unverified_marks([review.catalog])
-    assert (record.snapshot, "Input/output error" in record.reason) == (marked.id, True)
+    (finding,) = unverified_mark_findings(cluster_without_hosts(last), [review.catalog])
+    assert f"a record about {marked.id} " in str(finding.text)
+    assert "Input/output error" in str(finding.text)
 
 
 def cluster_without_hosts(retention: RetentionSettings) -> Cluster:
@@ -255,7 +257,9 @@ def test_the_name_of_a_damaged_copy_does_not_remove_the_valid_one(store: Directo
     cluster = cluster_without_hosts(RetentionSettings(last=10))
 
     def ids_to_remove(*stores: DirectoryStore) -> dict[str, tuple[str, ...]]:
-        reviews = review_stores(Repository(cluster, {store.name: store for store in stores}), [named.id]).store_reviews
+        reviews = PruneReview.of_stores(
+            Repository(cluster, {store.name: store for store in stores}), [named.id]
+        ).store_reviews
         return {review.store: review.decisions.ids_to_remove for review in reviews}
 
     assert ids_to_remove(store, offsite) == {"local": (named.id,), "offsite": ()}
@@ -272,7 +276,7 @@ def test_a_manual_backup_leaves_removals_to_scheduled_ones(
     """Whoever runs it may have an old cluster file, and their clock may be wrong."""
     for age in (3, 2, 1):
         add_stored_snapshot(store, datetime.now(NOW.tzinfo) - age * DAY, kind=kind, for_changes=for_changes)
-    review_stores(Repository(cluster_without_hosts(KEEP_TWO), {"local": store}), is_manual=True).apply()
+    PruneReview.of_stores(Repository(cluster_without_hosts(KEEP_TWO), {"local": store}), is_manual=True).apply()
     assert len(read_store_catalog(store).entries) == (2 if applied else 3)
 
 

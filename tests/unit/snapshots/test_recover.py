@@ -15,8 +15,9 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.config.load import load_cluster
 from tasks.base.config.values import PathContext
 from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
-from tasks.data.snapshots import EncryptionKeys, Manifest, RecoveryBundle, Repository, find_recovery_bundle
+from tasks.data.snapshots import Manifest, RecoveryBundle, Repository, find_recovery_bundle
 from tasks.data.snapshots.bundle.recovery_bundle import CLIENT_CERTIFICATE_FILES, recovery_bundle_key
+from tasks.data.snapshots.format.age_keys import EncryptionKeys
 from tasks.data.snapshots.format.signing import format_public_key, sign_object
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import InputError, Refused

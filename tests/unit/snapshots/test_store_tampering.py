@@ -19,8 +19,9 @@ from tasks.data.snapshots.format.marks import FailedDrill, make_verification_mar
 from tasks.data.snapshots.segments.files import encode_segment, parse_segment_listing, read_segment
 from tasks.data.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES
 from tasks.data.snapshots.stores.directory import DirectoryStore
-from tasks.data.snapshots.verify import list_unverified_marks
 from tasks.errors import ManifestError, Refused, StoreError, StoreMissing
+from tasks.health.checks.stored_backups import unverified_mark_findings
+from tests.support.config import etcd_specs
 from tests.support.skips import NOT_RUN
 from tests.support.snapshots.segments import LINEAGE, add_base_snapshot, add_segments, make_changes
 from tests.support.snapshots.store_builder import (
@@ -214,7 +215,8 @@ def test_a_harmless_record_can_not_take_the_place_of_a_failed_drill(store: Direc
     manifest = add_stored_snapshot(store, NOW)
     failure = FailedDrill.create(manifest, NOW, "etcd did not start")
     write_mark(store, replace(make_verification_mark(manifest, "restored", NOW), id=failure.id), UNTRUSTED_KEY)
-    assert [record.snapshot for record in list_unverified_marks([read_store_catalog(store)])] == [manifest.id]
+    (finding,) = unverified_mark_findings(etcd_specs.make_cluster(), [read_store_catalog(store)])
+    assert f"a record about {manifest.id} " in str(finding.text)
 
 
 def test_a_time_does_not_pass_over_a_backup_whose_manifest_was_emptied(store: DirectoryStore) -> None:

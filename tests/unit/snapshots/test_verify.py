@@ -14,12 +14,13 @@ from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.config.release import ReleaseSpec
 from tasks.base.config.secrets import Secret, SecretRef
 from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
-from tasks.data.snapshots import DecryptionKeys, Manifest, Repository, VerifiedContents
+from tasks.data.snapshots import Manifest, Repository, VerifiedContents
 from tasks.data.snapshots.download.store_copy import copy_snapshot, find_snapshots_to_copy
+from tasks.data.snapshots.format.age_keys import DecryptionKeys
 from tasks.data.snapshots.format.manifest import manifest_key
 from tasks.data.snapshots.format.signing import SIGNING_KEY_FILE
 from tasks.data.snapshots.stores.directory import DirectoryStore
-from tasks.data.snapshots.verify import Drill, record_drill
+from tasks.data.snapshots.verify import Drill
 from tasks.data.snapshots.verify.integrity import VerificationResult, record_verification, verify_snapshot_copy
 from tasks.data.snapshots.verify.temporary_member import SnapshotInspection
 from tasks.errors import (
@@ -240,7 +241,7 @@ def test_copying_again_repairs_a_copy_that_a_drill_found_damaged(
     key_file.write_bytes(private_key_to_pem(KEY.private, None))
     entry = replace(only_snapshot(offsite), recovery_target=RecoveryTarget(1005))
     outcome = run_drill(Drill(make_repository(offsite, release=release), entry))
-    assert record_drill(Repository(cluster, {"offsite": offsite}).read(TRUSTED), entry, outcome)
+    assert Drill(Repository(cluster, {"offsite": offsite}).read(TRUSTED), entry).record(outcome)
     assert "modified" in only_snapshot(offsite).invalid_reason
     assert not copy_only_snapshot(store, offsite, at=datetime.now(UTC)).there_before
     assert only_snapshot(offsite).invalid_reason == ""

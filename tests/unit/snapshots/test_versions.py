@@ -10,8 +10,8 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from tasks.base.config.snapshots import RetentionSettings
 from tasks.data.retention.snapshot_removal import review_retention
-from tasks.data.snapshots import EncryptionKeys
 from tasks.data.snapshots.bundle import recovery_bundle
+from tasks.data.snapshots.format.age_keys import EncryptionKeys
 from tasks.data.snapshots.format.manifest import manifest_key
 from tasks.data.snapshots.format.signing import SigningKey, sign_json, sign_object
 from tasks.data.snapshots.segments import files as segments

@@ -19,14 +19,13 @@ from tasks.data.snapshots.bundle.recovery_bundle import (
     read_intact_bundle,
 )
 from tasks.data.snapshots.catalog import (
-    Catalog,
     CatalogEntry,
     find_named_snapshot,
-    newer_data_errors,
+    newer_bundle_errors,
     no_snapshot_error,
 )
 from tasks.data.snapshots.repository import Repository
-from tasks.errors import EtcdFlowsError, InputError, ManifestError, Refused, StoreError, UnusableNewerData
+from tasks.errors import EtcdFlowsError, InputError, ManifestError, Refused, StoreError
 
 _OLDER_FILES_STATE = (
     "nothing was written. An older bundle may have an outdated CA, and a cluster file that encrypts backups for "
@@ -146,21 +145,3 @@ def _build_unusable_bundle_error(
         ).caused_by(*errors)
     remedy = Message("try another store", offer("; to recover the older files: ", Options("--snapshot", older.id)))
     return Refused(problem, state=_OLDER_FILES_STATE, remedy=remedy).caused_by(*errors)
-
-
-def newer_bundle_errors(catalogs: Sequence[Catalog], newest: CatalogEntry) -> list[UnusableNewerData]:
-    """Like :func:`newer_data_errors`, for the signs of a backup with a newer cluster file and CA."""
-    now, errors = datetime.now(UTC), newer_data_errors(catalogs, newest)
-    # If all are dated in the future, it is this machine's clock that is wrong.
-    is_clock_plausible = not is_future_dated(newest.taken_at, now)
-    usable_ids = {entry.id for catalog in catalogs for entry in catalog.entries}
-    for catalog in catalogs:
-        for entry in catalog.deleted:
-            if entry.id not in usable_ids and entry.taken_at > newest.taken_at:
-                text = f"{entry.id} in {catalog.store} is newer than {newest.id}, but was deleted or damaged"
-                errors.append(UnusableNewerData(text, remedy="with a cluster file, `snapshots undelete` recovers it"))
-        for entry in catalog.entries:
-            if is_clock_plausible and is_future_dated(entry.taken_at, now):
-                text = f"{entry.id} in {catalog.store} may be newer than {newest.id}: it is dated in the future"
-                errors.append(UnusableNewerData(text, remedy="find out when it was taken"))
-    return errors

@@ -21,7 +21,7 @@ from tasks.base.local.scratch import check_local_disk_space
 from tasks.data.snapshots.capture.member import SnapshotCapture, SnapshotSourceFacts
 from tasks.data.snapshots.capture.upload import BackupRequest, StoredSnapshot, UploadTarget, store_snapshot
 from tasks.data.snapshots.database.bolt_file import BoltFile
-from tasks.data.snapshots.database.contents import describe_salvage, read_salvage_mark
+from tasks.data.snapshots.database.contents import SALVAGE_NOTES, read_salvage_mark
 from tasks.data.snapshots.database.file import Database, read_file_pieces
 from tasks.data.snapshots.database.unpacking import unpack_snapshot_file
 from tasks.data.snapshots.format.marks import make_verification_mark, write_mark
@@ -73,7 +73,7 @@ def import_database(
     note = _DIRECTORY_NOTE if database.listing else _RAW_FILE_NOTE if is_raw else _SAVED_FILE_NOTE
     with BoltFile(database.path) as file:
         if not is_raw and (verdict := read_salvage_mark(file)):
-            request, note = replace(request, kind="salvaged"), describe_salvage(verdict)
+            request, note = replace(request, kind="salvaged"), SALVAGE_NOTES[verdict]
     facts = SnapshotSourceFacts(
         source=database.name.in_timeline,
         via="raw" if is_raw else "file",

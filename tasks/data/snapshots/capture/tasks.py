@@ -1,18 +1,11 @@
 """Taking a snapshot as one task of another flow, for example before a restore replaces the data."""
 
-from datetime import UTC, datetime
-from pathlib import Path
-
 from tasks.base.config.cluster import Cluster
-from tasks.base.copy_id import CopyId
 from tasks.base.output.progress import report_phase
 from tasks.base.run import task
-from tasks.data.snapshots.capture.member import open_snapshot_capture
-from tasks.data.snapshots.capture.upload import BackupRequest, CompletedBackup, StoredSnapshot
-from tasks.data.snapshots.database.file import Database
+from tasks.data.snapshots.capture.upload import BackupRequest, CompletedBackup
 from tasks.data.snapshots.format.manifest import SnapshotKind
 from tasks.data.snapshots.repository import Repository
-from tasks.errors import HostError, SnapshotError
 from tasks.machines.etcd.connect import find_reachable_members
 from tasks.machines.hosts.lock import ClusterLock
 from tasks.machines.timelines.record import Timeline
@@ -43,7 +36,7 @@ def take_snapshot(
         StoreError: No store has the snapshot.
     """
 
-    def release_lock(_snapshot: StoredSnapshot) -> None:
+    def release_lock(*_results: object) -> None:
         if lock:
             lock.release()
 
@@ -54,20 +47,3 @@ def take_snapshot(
         sources = find_reachable_members(cluster)
         with report_phase(f"take a snapshot and write it to {', '.join(repository.stores)}"):
             return repository.save(request, sources, release_lock)
-
-
-@task("take-snapshot")
-def save_snapshot(cluster: Cluster, path: Path) -> Database:
-    """Write a snapshot of the best member to a file in a private directory, instead of the stores.
-
-    Raises:
-        SnapshotError: The member could not be read completely, or the file could not be written.
-    """
-    address, started_at = find_reachable_members(cluster).best_address, datetime.now(UTC)
-    try:
-        with open_snapshot_capture(cluster, address) as capture:
-            digest, facts = capture.save(path), capture.facts()
-    except HostError as error:  # as from take_snapshot
-        raise SnapshotError.from_cause(error, state="the member was only read") from error
-    name, taken_at = CopyId(address.name), started_at.timestamp()
-    return Database(name, path, taken_at, known_digest=digest, facts=facts, read_at=started_at)

@@ -5,7 +5,7 @@ manifest is not a snapshot, and the sweep removes it.
 """
 
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -50,6 +50,9 @@ from tasks.machines.etcd.ranking import RankedMember
 from tasks.machines.parallel import ContextThreadPool
 from tasks.machines.pki.authority import load_ca_without_key
 from tasks.machines.timelines.record import Timeline
+
+#: Gets the names of the stores that have a snapshot so far, and the errors of those that have failed.
+StoredCallback = Callable[[Collection[str], Mapping[str, StoreError]], object]
 
 
 @dataclass(frozen=True)
@@ -133,7 +136,7 @@ class UploadTarget:
         self.signing_key = signing_key
         self.on_progress = on_progress
         self.before_upload: Callable[[SnapshotStore], object] = lambda _store: None
-        self.on_stored: Callable[[StoredSnapshot], object] = lambda _snapshot: None
+        self.on_stored: StoredCallback = lambda _names, _errors: None
         self.control_plane = ControlPlaneBackup()
 
     @classmethod
@@ -303,7 +306,8 @@ class _ManifestWriter:
             with report_if_slow(f"writing the manifest to {', '.join(self.pending)}"):
                 wait(self.pending.values(), return_when=FIRST_COMPLETED)
             self._report_finished_stores(transferred)
-        return self._result(transferred)
+        manifests = {name: self.manifests[name] for name in self.target.stores if name in self.manifests}
+        return StoredSnapshot(manifests, self.errors | transferred.failed, transferred)
 
     def _report_finished_stores(self, transferred: TransferStats) -> None:
         finished_names = [name for name, future in self.pending.items() if future.done()]
@@ -313,11 +317,7 @@ class _ManifestWriter:
             except StoreError as error:
                 self.errors[name] = error
         if finished_names and self.manifests:
-            self.target.on_stored(self._result(transferred))
-
-    def _result(self, transferred: TransferStats) -> StoredSnapshot:
-        manifests = {name: self.manifests[name] for name in self.target.stores if name in self.manifests}
-        return StoredSnapshot(manifests, self.errors | transferred.failed, transferred)
+            self.target.on_stored(tuple(self.manifests), self.errors | transferred.failed)
 
     def _write(self, store: SnapshotStore, manifest: Manifest, bundle: _RecoveryBundle) -> Manifest:
         if bundle.content:
@@ -418,7 +418,7 @@ def capture_to_stores(
     request: BackupRequest,
     stores: Mapping[str, SnapshotStore],
     sources: ReachableMembers,
-    on_stored: Callable[[StoredSnapshot], None],
+    on_stored: StoredCallback,
 ) -> CompletedBackup:
     """Take a snapshot, write it to all stores, and report the progress.
 

@@ -14,7 +14,7 @@ from tasks.data.snapshots.catalog.find import (
 from tasks.data.snapshots.catalog.listing import read_catalog, read_original_catalog
 from tasks.data.snapshots.catalog.missing_keys import list_copies_without_key_evidence, note_missing_keys
 from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry, CatalogState, IgnoredManifest
-from tasks.data.snapshots.catalog.newer_data import newer_data_errors
+from tasks.data.snapshots.catalog.newer_data import newer_bundle_errors, newer_data_errors
 from tasks.data.snapshots.catalog.status import StoredMark
 
 __all__ = [
@@ -29,6 +29,7 @@ __all__ = [
     "find_named_snapshot",
     "find_recoverable_snapshots",
     "list_copies_without_key_evidence",
+    "newer_bundle_errors",
     "newer_data_errors",
     "no_snapshot_error",
     "note_missing_keys",

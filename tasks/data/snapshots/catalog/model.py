@@ -3,11 +3,12 @@
 import math
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from itertools import groupby
 from typing import Literal
 
+from tasks.base.config.backup_age import is_future_dated
 from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.config.setting_history import SettingHistory
 from tasks.base.copy_id import CopyId
@@ -221,6 +222,12 @@ class CatalogEntry:
             return None
         chains = (chain for chain in list_chains(segments) if chain.follows_snapshot(self.manifest))
         return max(chains, key=lambda chain: chain.last.lineage, default=None)
+
+    def measure_unread_time(self, now: datetime) -> timedelta:
+        """Return the time since it was stored or last read. Times in the future don't count."""
+        times = (self.manifest.finished, *(mark.at for mark in self.passed_verifications))
+        dates = (datetime.fromtimestamp(time, UTC) for time in times)
+        return max(timedelta(0), now - max((date for date in dates if not is_future_dated(date, now)), default=now))
 
 
 @dataclass(frozen=True)

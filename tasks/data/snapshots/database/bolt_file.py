@@ -475,13 +475,3 @@ def _fnv1a_hash(data: bytes) -> int:
     for byte in data:
         checksum = ((checksum ^ byte) * 0x100_0000_01B3) & 0xFFFF_FFFF_FFFF_FFFF
     return checksum
-
-
-def describe_header_damage(header: bytes, size: int) -> str:
-    """Say what the start and the size of a member's database show to be wrong with it; empty if nothing."""
-    metas = parse_meta_pages(header).values()
-    if not metas:
-        return "the first pages of its database are damaged"
-    if all(size < meta.pages * meta.page_size for meta in metas):
-        return "its database is truncated"
-    return ""

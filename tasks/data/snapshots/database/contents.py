@@ -24,7 +24,8 @@ from tasks.base.protobuf import parse_message
 from tasks.base.protobuf_fields import read_varint
 from tasks.data.snapshots.database.bolt_file import PAGE_SIZES, BoltEditor, BoltFile, BoltItem
 from tasks.data.snapshots.database.messages import AlarmMember, KeyValue, Lease, User, UserOptions
-from tasks.machines.etcd.members import WITNESS_TTL_SECONDS, AuthStatus, GrantedLease
+from tasks.machines.etcd.leases import GrantedLease
+from tasks.machines.etcd.members import WITNESS_TTL_SECONDS, AuthStatus
 from tasks.machines.hosts.json_records import parse_json_object
 
 CHECKSUM_TRAILER_BYTES = hashlib.sha256().digest_size
@@ -92,6 +93,12 @@ _ALARM_NAMES = {1: "NOSPACE", 2: "CORRUPT"}
 #: How good a salvaged snapshot is. ``exact``: etcd has rebuilt it from a write-ahead log with every write.
 #: ``unverified``: no loss was found, but not all could be verified. ``inexact``: data is lost or wrong, or may be.
 SalvageVerdict = Literal["exact", "unverified", "inexact"]
+_SALVAGED = "SALVAGED from a damaged database"
+SALVAGE_NOTES: dict[SalvageVerdict, str] = {
+    "exact": f"{_SALVAGED}: it was rebuilt from a write-ahead log that had every write of the member",
+    "unverified": f"{_SALVAGED}: no loss was found, but not all of its keys and values could be verified",
+    "inexact": f"{_SALVAGED}: keys may be missing or stale, and deleted keys may have returned",
+}
 
 
 class PasswordUser(NamedTuple):
@@ -129,6 +136,11 @@ class DatabaseContents:
     def witness_ids(self) -> frozenset[str]:
         """The leases that backups have left, and that have got no keys."""
         return frozenset(lease.id for lease in self.leases if lease.ttl == WITNESS_TTL_SECONDS and not lease.keys)
+
+    @property
+    def salvage_note(self) -> str:
+        """Say what is known about a salvaged snapshot; empty for any other."""
+        return SALVAGE_NOTES[self.salvage_verdict] if self.salvage_verdict else ""
 
 
 @dataclass(frozen=True)
@@ -231,16 +243,6 @@ def read_salvage_mark(file: BoltFile) -> SalvageVerdict | None:
         return None
     verdicts = {encode_salvage_mark(verdict): verdict for verdict in get_args(SalvageVerdict)}
     return verdicts.get(file.data[start:end])
-
-
-def describe_salvage(verdict: SalvageVerdict) -> str:
-    """Say what is known about a salvaged snapshot, for a note."""
-    descriptions = {
-        "exact": "it was rebuilt from a write-ahead log that had every write of the member",
-        "unverified": "no loss was found, but not all of its keys and values could be verified",
-        "inexact": "keys may be missing or stale, and deleted keys may have returned",
-    }
-    return f"SALVAGED from a damaged database: {descriptions[verdict]}"
 
 
 def _member_identifiers(key: bytes, value: bytes) -> Iterator[str]:

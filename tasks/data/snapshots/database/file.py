@@ -12,7 +12,8 @@ from typing import Literal, Self
 from tasks.base.config.cluster import Cluster
 from tasks.base.copy_id import CopyId
 from tasks.base.local.scratch import local_scratch_directory
-from tasks.data.snapshots.capture.member import SnapshotSourceFacts
+from tasks.base.run import task
+from tasks.data.snapshots.capture.member import SnapshotSourceFacts, open_snapshot_capture
 from tasks.data.snapshots.database.bolt_file import BoltFile
 from tasks.data.snapshots.database.contents import (
     CHECKSUM_TRAILER_BYTES,
@@ -35,7 +36,8 @@ from tasks.data.snapshots.verify.temporary_member import (
     serve_snapshot_temporarily,
     verify_database_pages,
 )
-from tasks.errors import InputError, SnapshotDamaged
+from tasks.errors import HostError, InputError, SnapshotDamaged, SnapshotError
+from tasks.machines.etcd.connect import find_reachable_members
 from tasks.machines.etcd.members import HashKV
 from tasks.machines.install.data_dir_listing import DataDirListing
 from tasks.machines.install.download import fetch_worker_tools
@@ -97,6 +99,23 @@ class Database:
         if detect_file_format(path) != "database":
             raise not_a_database_error(path.name)
         return cls(CopyId.of_file(path.name), path, path.stat().st_mtime)
+
+    @staticmethod
+    @task("take-snapshot")
+    def from_member(cluster: Cluster, path: Path) -> Database:
+        """Write a snapshot of the best member to a file in a private directory.
+
+        Raises:
+            SnapshotError: The member could not be read completely, or the file could not be written.
+        """
+        address, started_at = find_reachable_members(cluster).best_address, datetime.now(UTC)
+        try:
+            with open_snapshot_capture(cluster, address) as capture:
+                digest, facts = capture.save(path), capture.facts()
+        except HostError as error:  # as when a snapshot is stored
+            raise SnapshotError.from_cause(error, state="the member was only read") from error
+        name, taken_at = CopyId(address.name), started_at.timestamp()
+        return Database(name, path, taken_at, known_digest=digest, facts=facts, read_at=started_at)
 
     @property
     def host(self) -> str:

@@ -7,7 +7,7 @@ from typing import NamedTuple, Self
 
 from tasks.base.protobuf import parse_message
 from tasks.data.snapshots.database import messages
-from tasks.data.snapshots.database.bolt_file import BoltFile, BoltItem
+from tasks.data.snapshots.database.bolt_file import BoltFile, BoltItem, parse_meta_pages
 from tasks.data.snapshots.database.contents import iter_mvcc_records, read_auth_status
 from tasks.data.snapshots.segments.files import parse_record_revision
 from tasks.machines.etcd.members import AuthStatus
@@ -43,6 +43,16 @@ class DatabaseReader:
         """
         with open_remote_database(shell, str(path)) if shell else BoltFile(Path(path)) as file:
             yield cls(file)
+
+    @staticmethod
+    def describe_header_damage(header: bytes, size: int) -> str:
+        """Say what the start and the size of a member's database show to be wrong with it; empty if nothing."""
+        metas = parse_meta_pages(header).values()
+        if not metas:
+            return "the first pages of its database are damaged"
+        if all(size < meta.pages * meta.page_size for meta in metas):
+            return "its database is truncated"
+        return ""
 
     def read_last_revision(self) -> int:
         """Read the revision of the newest record; 0 if there is none."""

@@ -19,7 +19,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.config.setting_history import SettingHistory
 from tasks.base.copy_id import is_name_of_snapshot
 from tasks.base.local.user import describe_local_user
-from tasks.base.messages import Message, Options, offer
+from tasks.base.messages import Message, Options, Wording, offer
 from tasks.base.output.progress import emit, report_if_slow
 from tasks.base.run import current_run
 from tasks.data.snapshots.bundle.current_file import read_newest_manifests
@@ -28,6 +28,7 @@ from tasks.data.snapshots.catalog import (
     CatalogEntry,
     check_snapshot_listed,
     find_named_snapshot,
+    newer_bundle_errors,
     note_missing_keys,
     read_catalog,
 )
@@ -84,6 +85,7 @@ lazy from tasks.data.snapshots.capture.segment_backlog import (
 lazy from tasks.data.snapshots.capture.upload import (
     BackupRequest,
     CompletedBackup,
+    StoredCallback,
     StoredSnapshot,
     UploadTarget,
     capture_to_stores,
@@ -117,6 +119,13 @@ class Repository:
         with open_cluster_stores(cluster, only) as stores:
             unread = {name: StoreError(f"store {name} was not read", remedy="report this as a bug") for name in stores}
             yield cls(cluster, stores, tuple(catalogs or ()), unread if catalogs is None else {})
+
+    @classmethod
+    @contextmanager
+    def open_database(cls, cluster: Cluster, catalogs: Iterable[Catalog], entry: CatalogEntry) -> Iterator[Database]:
+        """Fetch a state from stores that this run has read, and remove its file when the block ends."""
+        with cls.connect(cluster, catalogs=catalogs) as repository, local_scratch_directory() as scratch:
+            yield repository.fetch(entry, scratch / "snapshot.db")
 
     def select(self, names: Collection[str]) -> Repository:
         """Return the repository with only these stores. Raises ``InputError`` if one of them is unknown."""
@@ -240,9 +249,7 @@ class Repository:
         """The key with which this machine signs marks; it is created if there is none."""
         return ensure_signing_key(self.cluster)
 
-    def save(
-        self, request: BackupRequest, sources: ReachableMembers, on_stored: Callable[[StoredSnapshot], None]
-    ) -> CompletedBackup:
+    def save(self, request: BackupRequest, sources: ReachableMembers, on_stored: StoredCallback) -> CompletedBackup:
         """Take a snapshot of the best member, and write it to all stores; see :func:`capture_to_stores`."""
         return capture_to_stores(request, self.stores, sources, on_stored)
 
@@ -316,6 +323,15 @@ class Repository:
         """
         keys = self.decryption_keys if needs_key else find_decryption_keys(self.cluster.snapshots)
         return open_intact_bundle(self.stores, keys, entries)
+
+    def describe_later_backups(self, snapshot: CatalogEntry) -> Wording:
+        """Say why a backup after this one may have another CA; empty if there is no sign of that."""
+        newest_backups = [catalog.newest_backup for catalog in self.catalogs if catalog.newest_backup]
+        if any(backup.taken_at > snapshot.taken_at for backup in newest_backups):
+            return "later backups do not have it"
+        if self.failed:
+            return f"store {', '.join(self.failed)} is unavailable"
+        return next((error.message for error in newer_bundle_errors(self.catalogs, snapshot)), "")
 
     def describe_bundle_damage(self, entry: CatalogEntry) -> str:
         """Read a snapshot's bundle, and say why it can't be used; empty if it is intact, or if none was stored.
@@ -510,13 +526,6 @@ def newest_stored_time(catalog: Catalog) -> float:
     """Return the Unix time of the newest state that a store can restore; 0 if it has no regular backup."""
     regular = (entry for entry in catalog.entries if entry.is_regular_backup)
     return max((entry.extend_to_last_change(catalog.segments).as_of for entry in regular), default=0.0)
-
-
-@contextmanager
-def open_stored_database(cluster: Cluster, catalogs: Iterable[Catalog], entry: CatalogEntry) -> Iterator[Database]:
-    """Fetch a state from stores that this run has read, and remove its file when the block ends."""
-    with Repository.connect(cluster, catalogs=catalogs) as repository, local_scratch_directory() as scratch:
-        yield repository.fetch(entry, scratch / "snapshot.db")
 
 
 @contextmanager

@@ -16,7 +16,6 @@ from typing import Self
 from tasks.base.local.scratch import local_scratch_directory
 from tasks.base.messages import Message, Wording
 from tasks.base.output.progress import emit, report_phase
-from tasks.base.run import task
 from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.format.marks import FailedDrill, VerifiedContents
 from tasks.data.snapshots.repository import Repository
@@ -85,7 +84,7 @@ class Drill:
 
     def __init__(self, repository: Repository, entry: CatalogEntry, scratch_parent: Path | None = None) -> None:
         self._repository = repository
-        self._entry = entry
+        self.entry = entry
         self._scratch_parent = scratch_parent
         self._manifest = entry.manifest
         self._resources = ExitStack()
@@ -116,7 +115,7 @@ class Drill:
                 release_for_snapshot(self._repository.cluster.release, self._manifest.etcd_version)
             )
         with self._timed("fetch and decrypt the snapshot"):
-            rebuilt = self._repository.download(self._entry, self.database).rebuilt
+            rebuilt = self._repository.download(self.entry, self.database).rebuilt
         if rebuilt:
             self._manifest = manifest_at_revision(self._manifest, rebuilt.revision)
 
@@ -158,8 +157,8 @@ class Drill:
             remedy = "take a new backup now and run a drill with it; for a restore, "
             remedy += damage.remedy or "use another snapshot"
         return DrillOutcome(
-            snapshot=self._entry.id,
-            store=self._entry.store,
+            snapshot=self.entry.id,
+            store=self.entry.store,
             level="stored" if isinstance(damage, StoreCorrupt) else "restored",
             damage=problem,
             remedy=remedy,
@@ -168,6 +167,42 @@ class Drill:
             keys_read=self._keys_read,
             phases=tuple(self._timings),
         )
+
+    def record(self, outcome: DrillOutcome) -> bool:
+        """Store the signed result, and return whether that was possible.
+
+        Otherwise only warn: this machine's credentials may be meant only to read.
+        """
+        try:
+            if self.entry.recovery_target and outcome.damage and outcome.level != "stored":
+                self._record_failure(outcome.damage)  # the snapshot itself may be valid
+                return True
+            # The first record is the drill's. A second one, for damaged bytes, counts until the store has a valid copy.
+            for level in dict.fromkeys(("restored", outcome.level)):
+                record_verification(self._repository, self.entry, replace(outcome, level=level), datetime.now(UTC))
+        except (InputError, PkiError, StoreError) as error:
+            emit("warning", Message("not recorded: ", error.message))
+            return False
+        return True
+
+    @contextmanager
+    def record_errors(self) -> Iterator[None]:
+        """Record an error that ends the block as a failed drill, for check-cluster on any machine.
+
+        It says nothing about the snapshot, which stays valid. A drill that lacks a key or a store has not started,
+        as on a colleague's machine; check-cluster reports that once the scheduled drill is overdue.
+        """
+        try:
+            yield
+        except InputError, DecryptionError, StoreError:
+            raise
+        except EtcdFlowsError as error:
+            with suppress(EtcdFlowsError):  # the first error matters more
+                self._record_failure(str(error.message))
+            raise
+
+    def _record_failure(self, reason: str) -> None:
+        self._repository.mark(self.entry.store, FailedDrill.create(self.entry.manifest, datetime.now(UTC), reason))
 
     @contextmanager
     def _timed(self, phase_name: str) -> Iterator[None]:
@@ -185,44 +220,3 @@ def _check_member_accepts_writes(client: EtcdClient, value: bytes) -> None:
             "a member restored from this snapshot does not return a key that was just written",
             remedy="use another snapshot",
         )
-
-
-@task("record-result")
-def record_drill(repository: Repository, entry: CatalogEntry, outcome: DrillOutcome) -> bool:
-    """Store the signed result of a drill, and return whether that was possible.
-
-    Otherwise only warn: this machine's credentials may be meant only to read.
-    """
-    try:
-        _write_drill_records(repository, entry, outcome)
-    except (InputError, PkiError, StoreError) as error:
-        emit("warning", Message("not recorded: ", error.message))
-        return False
-    return True
-
-
-def _write_drill_records(repository: Repository, entry: CatalogEntry, outcome: DrillOutcome) -> None:
-    if entry.recovery_target and outcome.damage and outcome.level != "stored":  # the snapshot itself may be valid
-        repository.mark(entry.store, FailedDrill.create(entry.manifest, datetime.now(UTC), outcome.damage))
-        return
-    # The first record is for the drill. A second one, for damaged bytes, counts until the store has a valid copy.
-    for level in dict.fromkeys(("restored", outcome.level)):
-        record_verification(repository, entry, replace(outcome, level=level), datetime.now(UTC))
-
-
-@contextmanager
-def record_drill_errors(repository: Repository, entry: CatalogEntry) -> Iterator[None]:
-    """Record an error that ends the block as a failed drill, for check-cluster on any machine.
-
-    It says nothing about the snapshot, which stays valid. A drill that lacks a key or a store has not started,
-    as on a colleague's machine; check-cluster reports that once the scheduled drill is overdue.
-    """
-    try:
-        yield
-    except InputError, DecryptionError, StoreError:
-        raise
-    except EtcdFlowsError as error:
-        with suppress(EtcdFlowsError):  # the first error matters more
-            mark = FailedDrill.create(entry.manifest, datetime.now(UTC), str(error.message))
-            repository.mark(entry.store, mark)
-        raise

@@ -21,9 +21,7 @@ from tasks.data.snapshots.verify.integrity import can_decrypt_snapshot
 
 #: Each copy is read once in this many days. Each day has its share, so that the work is spread evenly.
 ROTATION_DAYS = 7
-#: A copy that was not read for this many days is reported.
-MAX_UNREAD_DAYS = 30
-#: Limits :func:`_compute_pause` to 15 days, so that a copy is still read before it is reported.
+#: Limits :func:`_compute_pause` to 15 days, so that a copy is still read before check-cluster reports it.
 _MAX_PAUSE_DOUBLINGS = 4
 #: Copies that were read within this time count towards the share of the same day.
 _SAME_DAY = timedelta(hours=20)
@@ -78,7 +76,7 @@ def select_due_copies(catalogs: Sequence[Catalog], keys: DecryptionKeys | None, 
     def has_turn(entry: CatalogEntry) -> bool:
         if entry.unaccepted_damage or lacks_evidence_of_key(entry):  # the advice is to run verify-snapshots
             return True
-        if _measure_unread_time(entry, now) < _compute_pause(entry):
+        if entry.measure_unread_time(now) < _compute_pause(entry):
             return False
         changes = changes_by_store[entry.store].get(entry.id, AssignedChanges())
         return shares[entry.store] > 0 or _is_due(entry, changes, now)
@@ -102,13 +100,6 @@ def select_named_copies(entries: Sequence[CatalogEntry], keys: DecryptionKeys | 
     decryptable = tuple(entry for entry in entries if can_decrypt_snapshot(entry.manifest, keys))
     undecryptable = tuple(entry for entry in entries if not can_decrypt_snapshot(entry.manifest, keys))
     return VerificationQueue(decryptable, undecryptable, (), undecryptable, lacks_newest_key=bool(undecryptable))
-
-
-def list_overdue_copies(catalog: Catalog, now: datetime) -> list[CatalogEntry]:
-    """Return the valid copies that should have been read again long ago, unless it is known why they were not."""
-    limit = timedelta(days=MAX_UNREAD_DAYS)
-    entries = [entry for entry in _list_valid_entries(catalog) if not entry.list_problems("unreadable")]
-    return [entry for entry in entries if _measure_unread_time(entry, now) > limit]
 
 
 @dataclass(frozen=True)
@@ -180,18 +171,11 @@ def _is_due(entry: CatalogEntry, changes: AssignedChanges, now: datetime) -> boo
     was_never_read = entry.verified_at is None
     lacks_bundle = entry.manifest.has_bundle and not entry.bundle
     is_bundle_recorded = bool(entry.list_problems("damaged-bundle"))
-    is_late = _measure_unread_time(entry, now) >= timedelta(days=ROTATION_DAYS)
+    is_late = entry.measure_unread_time(now) >= timedelta(days=ROTATION_DAYS)
     # Their damage has to be known before retention removes the later snapshots of that day.
     read_at = max((mark.at for mark in entry.passed_verifications if mark.reader), default=0.0)
     has_new_changes = any(segment.stored_at > read_at for segment in changes.segments)
     return was_never_read or is_late or has_new_changes or (lacks_bundle and not is_bundle_recorded)
-
-
-def _measure_unread_time(entry: CatalogEntry, now: datetime) -> timedelta:
-    """The time since a copy was stored or last read."""
-    times = [entry.manifest.finished, *(mark.at for mark in entry.passed_verifications)]
-    last_time = _select_latest(times, now, default=now.timestamp())
-    return timedelta(seconds=max(0.0, now.timestamp() - last_time))
 
 
 def _find_last_turn(entry: CatalogEntry, now: datetime) -> float:

@@ -13,7 +13,6 @@ from tasks.base.findings import Finding
 from tasks.base.messages import Message, Wording
 from tasks.base.output.progress import emit, report_phase
 from tasks.base.output.units import format_size, plural
-from tasks.base.run import task
 from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.format.age_keys import find_decryption_keys
 from tasks.data.snapshots.format.manifest import manifest_key
@@ -137,6 +136,44 @@ class VerificationRun:
         entries = [entry for catalog in catalogs for entry in catalog.entries if entry.id in snapshot_ids]
         return cls(select_named_copies(entries, keys), store_errors=repository.failed)
 
+    def apply(self, repository: Repository, deadline: float, scratch_parent: Path | None = None) -> VerificationRun:
+        """Verify the chosen copies one after the other, and record each result.
+
+        After new damage was found, all others in its store are read too. A store that fails is skipped afterwards.
+
+        Args:
+            deadline: A time by the monotonic clock; no further copy is started after it.
+            scratch_parent: See :func:`~.integrity.verify_snapshot_copy`.
+        """
+        started, open_copy = time.monotonic(), partial(verify_snapshot_copy, scratch_parent=scratch_parent)
+        queue, store_errors = self.queue, dict(repository.failed)
+        changes_by_store = {catalog.store: assign_segments(catalog) for catalog in repository.catalogs}
+        copies: list[CopyVerification] = []
+        waiting = deque(queue.chosen)
+        while waiting:
+            entry = waiting.popleft()
+            if entry.store in store_errors:
+                continue
+            if time.monotonic() > deadline:
+                emit("warning", "time limit reached: the next run verifies the others")
+                break
+            changes = changes_by_store[entry.store].get(entry.id, AssignedChanges())
+            verb, verify_copy = ("open", open_copy) if entry in queue.to_open else ("read", compare_snapshot_copy)
+            with report_phase(f"{verb} {entry.id} in {entry.store} ({format_size(entry.manifest.db_bytes)})"):
+                try:
+                    copy = _read_copy(repository, entry, changes, verify_copy)
+                    copies.append(copy)
+                    _record_result(repository, copy, has_key=entry not in queue.undecryptable)
+                except StoreError as error:
+                    store_errors[entry.store] = error
+                    emit("failed", error.message, host=entry.store)
+                    continue
+                emit("failed" if copy.has_failed else "done", copy.summary, host=entry.store)
+            if copy.new_damage_kinds or (copy.result and copy.result.damage):
+                waiting += [other for other in queue.reserve if other.store == entry.store]
+                queue = queue.with_reserve_of(entry.store)
+        return VerificationRun(queue, tuple(copies), store_errors, time.monotonic() - started)
+
     @property
     def has_failed(self) -> bool:
         """Whether a copy is damaged or could not be read, the newest has no key here, or a store has failed."""
@@ -147,48 +184,6 @@ class VerificationRun:
     def remaining_count(self) -> int:
         """Number of copies that later runs verify."""
         return len(self.queue.chosen) - len(self.copies)
-
-
-@task("verify-copies")
-def verify_copies(
-    repository: Repository, queue: VerificationQueue, deadline: float, scratch_parent: Path | None = None
-) -> VerificationRun:
-    """Verify the chosen copies one after the other, and record each result.
-
-    After new damage was found, all others in its store are read too. A store that fails is skipped afterwards.
-
-    Args:
-        deadline: A time by the monotonic clock; no further copy is started after it.
-        scratch_parent: See :func:`~.integrity.verify_snapshot_copy`.
-    """
-    started, open_copy = time.monotonic(), partial(verify_snapshot_copy, scratch_parent=scratch_parent)
-    store_errors = dict(repository.failed)
-    changes_by_store = {catalog.store: assign_segments(catalog) for catalog in repository.catalogs}
-    copies: list[CopyVerification] = []
-    waiting = deque(queue.chosen)
-    while waiting:
-        entry = waiting.popleft()
-        if entry.store in store_errors:
-            continue
-        if time.monotonic() > deadline:
-            emit("warning", "time limit reached: the next run verifies the others")
-            break
-        changes = changes_by_store[entry.store].get(entry.id, AssignedChanges())
-        verb, verify_copy = ("open", open_copy) if entry in queue.to_open else ("read", compare_snapshot_copy)
-        with report_phase(f"{verb} {entry.id} in {entry.store} ({format_size(entry.manifest.db_bytes)})"):
-            try:
-                copy = _read_copy(repository, entry, changes, verify_copy)
-                copies.append(copy)
-                _record_result(repository, copy, has_key=entry not in queue.undecryptable)
-            except StoreError as error:
-                store_errors[entry.store] = error
-                emit("failed", error.message, host=entry.store)
-                continue
-            emit("failed" if copy.has_failed else "done", copy.summary, host=entry.store)
-        if copy.new_damage_kinds or (copy.result and copy.result.damage):
-            waiting += [other for other in queue.reserve if other.store == entry.store]
-            queue = queue.with_reserve_of(entry.store)
-    return VerificationRun(queue, tuple(copies), store_errors, time.monotonic() - started)
 
 
 def _read_copy(
