@@ -7,10 +7,10 @@ hashes the result and writes it to a file that the stores read. A few blocks wai
 
 import hashlib
 import threading
-from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextvars import copy_context
 from dataclasses import dataclass
+from queue import Full, Queue, ShutDown
 from time import monotonic
 from typing import Literal
 
@@ -26,48 +26,6 @@ from tasks.errors import SnapshotError, StoreError
 PIPELINE_BLOCK_BYTES = 1024 * 1024
 _QUEUE_BLOCKS = 3  # maximum blocks between two threads
 _PROGRESS_INTERVAL_SECONDS = 0.5  # seconds, while waiting
-
-
-class AbortableQueue[T]:
-    """A bounded queue with one producer and one consumer. Either can end it with an error, which both then get.
-
-    Args:
-        size: Maximum number of waiting items.
-    """
-
-    def __init__(self, size: int) -> None:
-        self._size = size
-        self._items: deque[T] = deque()
-        self._changed = threading.Condition()
-        self._error: BaseException | None = None
-
-    def put(self, item: T, timeout: float | None = None) -> bool:
-        """Add an item; returns whether there was space within ``timeout`` seconds (None: no limit)."""
-        with self._changed:
-            if not self._changed.wait_for(lambda: self._error or len(self._items) < self._size, timeout):
-                return False
-            if self._error is not None:
-                raise self._error
-            self._items.append(item)
-            self._changed.notify_all()
-            return True
-
-    def get(self) -> T:
-        """Wait for the next item and take it."""
-        with self._changed:
-            self._changed.wait_for(lambda: self._items or self._error)
-            if self._error is not None:
-                raise self._error
-            item = self._items.popleft()
-            self._changed.notify_all()
-            return item
-
-    def fail(self, error: BaseException) -> None:
-        """End the queue for both sides; only the first error counts."""
-        with self._changed:
-            self._error = self._error or error
-            self._items.clear()
-            self._changed.notify_all()
 
 
 @dataclass(frozen=True)
@@ -153,12 +111,11 @@ def stream_snapshot_to_stores(
 
     try:
         for block in _join_into_blocks(pieces):
-            while not transfer.raw_blocks.put(block, _PROGRESS_INTERVAL_SECONDS):
-                report_progress()
+            transfer.add(block, report_progress)
             transfer.captured += len(block)
             report_progress()
         released_at = monotonic()
-        transfer.raw_blocks.put(None)
+        transfer.add(None, report_progress)
         while not transfer.wait(_PROGRESS_INTERVAL_SECONDS):
             report_progress()
             if on_stored and transfer.is_encoded:
@@ -179,10 +136,10 @@ class _Transfer:
         self, codec: SnapshotCodec, uploads: ParallelUploads, trailer: Literal["required", "optional"]
     ) -> None:
         self.started = monotonic()
-        self.raw_blocks: AbortableQueue[bytes | None] = AbortableQueue(_QUEUE_BLOCKS)
+        self._raw_blocks = Queue[bytes | None](_QUEUE_BLOCKS)
         self.captured, self.encoded, self.is_encoded = 0, 0, False
         self.uploads = uploads
-        self._compressed_blocks: AbortableQueue[bytes | None] = AbortableQueue(_QUEUE_BLOCKS)
+        self._compressed_blocks = Queue[bytes | None](_QUEUE_BLOCKS)
         self._codec, self._trailer = codec, trailer
         self._digest: DatabaseDigest | None = None
         self._object_hash = hashlib.sha256()
@@ -195,6 +152,15 @@ class _Transfer:
         ]
         for thread in self._threads:
             thread.start()
+
+    def add(self, block: bytes | None, while_waiting: Callable[[], None]) -> None:
+        """Pass on a block, or None after the last; raises the error of a thread that has failed."""
+        while self._error is None:
+            try:
+                return self._raw_blocks.put(block, timeout=_PROGRESS_INTERVAL_SECONDS)
+            except Full, ShutDown:
+                while_waiting()
+        raise self._error
 
     def wait(self, seconds: float) -> bool:
         """Wait, up to a time limit; returns whether all uploads have ended."""
@@ -236,19 +202,19 @@ class _Transfer:
         self.uploads.abort()
 
     def _stop(self, error: BaseException) -> None:
-        self.raw_blocks.fail(error)
-        self._compressed_blocks.fail(error)
+        self._error = self._error or error  # first: the other threads then fail with ShutDown
+        self._raw_blocks.shutdown(immediate=True)
+        self._compressed_blocks.shutdown(immediate=True)
 
     def _run_or_stop_all(self, work: Callable[[], None]) -> None:
         try:
             work()
         except BaseException as error:  # noqa: BLE001 - raised in the thread that waits for this one
-            self._error = self._error or error
             self._stop(error)
 
     def _hash_and_compress(self) -> None:
         hasher, compressor = SnapshotHasher(), make_compressor(self._codec)
-        while (block := self.raw_blocks.get()) is not None:
+        while (block := self._raw_blocks.get()) is not None:
             hasher.feed(block)
             self._compressed_blocks.put(compressor.compress(block) if compressor else block)
         digest = hasher.finish()
