@@ -12,13 +12,13 @@ from tasks.base.findings import Finding
 from tasks.data.cluster.state import ClusterState
 from tasks.data.snapshots import Catalog
 from tasks.errors import EtcdFlowsError
-from tasks.health.advice.diagnoses import diagnose
 from tasks.health.advice.evidence import Evidence
 from tasks.health.advice.model import Advice
 from tasks.machines.etcd.members import ClusterView
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.preflight.connectivity import ConnectionResult
 from tasks.machines.preflight.probe import HostProbe
+lazy from tasks.health.advice.diagnoses import diagnose
 
 
 @dataclass(frozen=True)

@@ -93,14 +93,12 @@ def read_catalog(
     if originals is None:
         return catalog
     try:
-        if may_have_lost_snapshots(catalog, originals):
-            catalog = replace(
-                catalog,
-                deleted=find_recoverable_snapshots(
-                    catalog, _SnapshotReader(originals, cluster_name, trusted).read_all()
-                ),
-            )
-        changes = find_deleted_changes(catalog, originals)
+        with ContextThreadPool(1, thread_name_prefix="listing") as reader:
+            deleted_changes = reader.submit(find_deleted_changes, catalog, originals)
+            if may_have_lost_snapshots(catalog, originals):
+                first_versions = _SnapshotReader(originals, cluster_name, trusted).read_all()
+                catalog = replace(catalog, deleted=find_recoverable_snapshots(catalog, first_versions))
+        changes = deleted_changes.result()
         damaged_keys = {ignored.segment.key for ignored in catalog.ignored_segments}
         # One that exists, and was not seen to be damaged, was stored after the listing.
         if changes and (changes[-1].key in damaged_keys or store.head(changes[-1].key) is None):
