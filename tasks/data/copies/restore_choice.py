@@ -212,7 +212,7 @@ class RestoreSurvey:
         if copy.name in self.copies.read_dirs:
             return self.copies.read_dirs[copy.name]
         try:
-            self.copies.read_dirs[copy.name] = copy_named_data_dir(self.state, copy.name, self.reader)
+            self.copies.read_dirs[copy.name] = read_data_dir_at(self.state, copy.name, self.reader)
         except (InputError, SnapshotDamaged) as error:
             emit("warning", Message("its data can't be read: ", error.message), host=copy.host)
             self.copies.read_dirs[copy.name] = None
@@ -263,7 +263,7 @@ class RestoreSurvey:
         return open_hash_reader(self.state.cluster, self.copies.read_dirs.get(head.name) or database, head.hash)
 
 
-def copy_named_data_dir(state: ClusterState, location: CopyId, reader: DataDirReader) -> Database:
+def read_data_dir_at(state: ClusterState, location: CopyId, reader: DataDirReader) -> Database:
     """Copy a data directory, or only a database, from ``HOST:PATH`` or a path on this machine."""
     path = location.path
     host = next((host for host in state.cluster.hosts if path and host.name == location.host), None)

@@ -7,13 +7,14 @@ a snapshot          :mod:`.snapshot_source`      the next store is used; after t
                                                  before it
 a file              :mod:`.snapshot_source`      the restore is refused
 a running member    :mod:`.member_database`      its data directory counts instead
-a data directory    ``DataDirReader``            it is rebuilt from its log, or read without that. If neither works, a
-                                                 named one is refused; otherwise the newest other copy is chosen
+a data directory    ``DataDirReader``            it is rebuilt from its log, or its database is read alone. If neither
+                                                 works, a named one is refused; otherwise the others are compared
 ==================  ===========================  ======================================================================
 
 If the operator names nothing, :mod:`.restore_choice` chooses among all of these.
 
-Nothing is stored here, so ``--plan`` does the same as the run.
+Damage that only the last verification of the chosen data finds ends the restore. No data is stored here, so ``--plan``
+reads the same as the run.
 """
 
 import os
@@ -36,7 +37,7 @@ from tasks.data.copies.inventory import Inventory
 from tasks.data.copies.last_writes import add_last_writes, add_last_writes_to_named_data, has_logged_writes
 from tasks.data.copies.latest import assess_newest_backup, find_skipped_newer_snapshots
 from tasks.data.copies.member_database import read_member_database
-from tasks.data.copies.restore_choice import RestoreSurvey, choose_data_to_restore, copy_named_data_dir
+from tasks.data.copies.restore_choice import RestoreSurvey, choose_data_to_restore, read_data_dir_at
 from tasks.data.copies.restore_source import RestoreSource, SnapshotChoice
 from tasks.data.copies.restored_data import compare_only_head
 from tasks.data.copies.snapshot_source import add_store_contents, fetch_source, fetch_stored_source, find_fallback
@@ -235,7 +236,7 @@ def _fetch_named_data_dir(state: ClusterState, location: CopyId, scratch: Path) 
             source = RestoreSource(database, state.cluster.name, timeline=copy.timeline)
             source = add_store_contents(state.cluster, source)
             return source if members.statuses[name].has_leader else _complete_named_data(state, source, copy, scratch)
-    read_dir = copy_named_data_dir(state, location, reader)
+    read_dir = read_data_dir_at(state, location, reader)
     source = _describe_data_dir(state, read_dir)
     if has_logged_writes(read_dir):
         return _complete_named_data(state, source, describe_read_data_dir(read_dir, source.timeline), scratch)

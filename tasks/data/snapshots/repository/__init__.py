@@ -265,7 +265,9 @@ class Repository:
     def fetch(
         self, entry: CatalogEntry, destination: Path, *, is_durable: bool = False, marks_damage: bool = True
     ) -> Database:
-        """Download a state. A damaged copy is marked in its store, and the next store that has the state is used.
+        """Download a state. If it is damaged, use the next store that is known to have the same state.
+
+        A snapshot whose bytes are damaged is marked in its store; damage in the changes after it is not.
 
         Args:
             marks_damage: False if the stores must stay as they are. A plan never marks.
