@@ -9,8 +9,6 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-
 from deployments.service.file_values import ClusterText
 from deployments.service.handover import Handover
 from deployments.service.system import Account, ServiceStep, get_service_account, has_service_account
@@ -20,32 +18,23 @@ from tasks.base.config.load import parse_cluster
 from tasks.base.messages import Message
 from tasks.base.output.units import format_time
 from tasks.data.cluster.authority import recover_ca_if_missing
-from tasks.data.snapshots import find_recovery_bundle, judge_by_catalogs, open_repository
-from tasks.data.snapshots.format.signing import (
-    SIGNING_KEY_FILE,
-    SigningKey,
-    format_public_key,
-    format_signer_fingerprint,
-    load_signing_key,
-)
+from tasks.data.snapshots import Keyring, find_recovery_bundle, judge_by_catalogs, open_repository
 from tasks.errors import EtcdFlowsError, Refused
-from tasks.machines.pki.certificates import private_key_to_pem
 from tasks.machines.ssh.pool import close_all_connections
 
 _TRUSTED_KEYS = ("snapshots", "signing", "trusted_keys")
 
 
-def find_signing_key(handover: Handover) -> SigningKey | None:
-    """Return the key in the state directory that the service has, or is about to get."""
+def _find_public_key(handover: Handover) -> str:
+    """That of the signing key in the state directory that the service has, or is about to get; empty for none."""
     cluster = handover.cluster
     snapshots = cluster.snapshots.replace(signing=cluster.snapshots.signing.replace(private_key=None))
     for account, directory in _list_state_dirs(handover):
+        keyring = Keyring(replace(cluster, snapshots=snapshots, pki=cluster.pki.replace(state_dir=directory)))
         with account.acting():
-            if key := load_signing_key(
-                replace(cluster, snapshots=snapshots, pki=cluster.pki.replace(state_dir=directory))
-            ):
-                return key
-    return None
+            if public_key := keyring.public_key:
+                return public_key
+    return ""
 
 
 def _list_state_dirs(handover: Handover) -> Iterator[tuple[Account, Path]]:
@@ -58,10 +47,7 @@ def _list_state_dirs(handover: Handover) -> Iterator[tuple[Account, Path]]:
 def is_new_machine(handover: Handover) -> bool:
     """Whether the cluster is new to the service, and its file lists the signing keys of other machines only."""
     trusted_keys = handover.cluster.snapshots.signing.trusted_keys
-    if not (handover.is_new and trusted_keys):
-        return False
-    key = find_signing_key(handover)
-    return key is None or format_public_key(key) not in trusted_keys
+    return bool(handover.is_new and trusted_keys) and _find_public_key(handover) not in trusted_keys
 
 
 def propose_current_file(handover: Handover) -> None:
@@ -129,7 +115,7 @@ def _describe_signer(kept_text: str, public_key: str) -> str:
     """``init`` writes the user and the machine next to a key."""
     line = next((line for line in kept_text.splitlines() if public_key in line), "")
     owner = line.partition(" #")[2].strip()
-    return f"{format_signer_fingerprint(public_key)}, which your file lists" + (f" as {owner}" if owner else "")
+    return f"{Keyring.format_fingerprint(public_key)}, which your file lists" + (f" as {owner}" if owner else "")
 
 
 def plan_trusted_key(handover: Handover, machine: str) -> None:
@@ -137,22 +123,20 @@ def plan_trusted_key(handover: Handover, machine: str) -> None:
     signing = handover.cluster.snapshots.signing
     if not signing.trusted_keys or signing.private_key or handover.cluster.pki.shared:
         return
-    key = find_signing_key(handover)
-    if key is None:
-        key, file = SigningKey(Ed25519PrivateKey.generate()), handover.service_state_dir / SIGNING_KEY_FILE
-        write = partial(_write_signing_key, file, key)
-        handover.preparations.append(ServiceStep(f"create the service's signing key, {file}", write))
-    if (public_key := format_public_key(key)) not in signing.trusted_keys:
+    public_key = _find_public_key(handover)
+    if not public_key:
+        public_key, file, pem = Keyring.generate_signing_key(handover.service_state_dir)
+        step = ServiceStep(
+            f"create the service's signing key, {file}", lambda: get_service_account().write_file(file, pem)
+        )
+        handover.preparations.append(step)
+    if public_key not in signing.trusted_keys:
         text = handover.source.append_item(_TRUSTED_KEYS, public_key, machine)
         handover.use_text(text, parse_cluster(text.encode(), handover.file, handover.source.context.environ).cluster)
         handover.notes.append(
             "the next machine needs the service's signing key: afterwards, copy snapshots.signing.trusted_keys from "
             f"{handover.service_file} to {handover.file}, and to the copy that you keep"
         )
-
-
-def _write_signing_key(file: Path, key: SigningKey) -> None:
-    get_service_account().write_file(file, private_key_to_pem(key.private, None))
 
 
 def plan_ca_recovery(handover: Handover) -> None:

@@ -1,8 +1,11 @@
-"""What this machine can do with the keys of a cluster's backups. Only public keys leave the data engine."""
+"""What this machine can do with the keys of a cluster's backups. No existing private key leaves the data engine."""
 
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
+
+lazy from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.secrets import SecretRef, resolve_secret
@@ -23,6 +26,15 @@ lazy from tasks.data.snapshots.capture.withheld_uploads import (
 )
 lazy from tasks.data.snapshots.catalog import Catalog
 lazy from tasks.data.snapshots.format import signing
+lazy from tasks.machines.pki.certificates import private_key_to_pem
+
+
+class NewSigningKey(NamedTuple):
+    """A public key, and the path and content of the file with its private key."""
+
+    public_key: str
+    file: Path
+    pem: bytes
 
 
 class Keyring:
@@ -41,6 +53,18 @@ class Keyring:
         """Return that key; create a signing key if there is none."""
         load = signing.ensure_signing_key if warns_if_unlisted else signing.load_or_create_signing_key
         return signing.format_public_key(load(self._cluster))
+
+    @staticmethod
+    def generate_signing_key(state_dir: Path) -> NewSigningKey:
+        """Generate a key for the state directory of another account, which has to write it."""
+        key = signing.SigningKey(Ed25519PrivateKey.generate())
+        pem = private_key_to_pem(key.private, None)
+        return NewSigningKey(signing.format_public_key(key), state_dir / signing.SIGNING_KEY_FILE, pem)
+
+    @staticmethod
+    def format_fingerprint(public_key: str) -> str:
+        """Return enough of a signer's key to identify it, but not to paste it into a cluster file."""
+        return signing.format_signer_fingerprint(public_key)
 
     @property
     def unlisted_key_warning(self) -> tuple[str, str] | None:
