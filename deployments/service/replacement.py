@@ -18,7 +18,7 @@ from tasks.base.config.load import parse_cluster
 from tasks.base.messages import Message
 from tasks.base.output.units import format_time
 from tasks.data.cluster.authority import recover_ca_if_missing
-from tasks.data.snapshots import Keyring, find_recovery_bundle, judge_by_catalogs, open_repository
+from tasks.data.snapshots import Keyring, find_recovery_bundle, judge_cluster_file, open_repository
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.machines.ssh.pool import close_all_connections
 
@@ -71,7 +71,7 @@ def propose_current_file(handover: Handover) -> None:
                 newest, bundle = find_recovery_bundle(repository, "latest")
             except EtcdFlowsError as error:
                 raise _explain_unreadable_file(handover, error) from None
-            status = judge_by_catalogs(kept, repository.catalogs)
+            status = judge_cluster_file(kept, catalogs=repository.catalogs)
             entries = [entry for catalog in repository.catalogs for entry in catalog.entries]
     if "cluster.yaml" not in bundle.files:
         return

@@ -22,7 +22,7 @@ from tasks.base.output.blocks import Block, CommandLine, Headline, Notes, Text
 from tasks.base.output.report import RenderOnly, Report
 from tasks.base.overrides import Override
 from tasks.data.cluster.fencing import describe_fencing
-from tasks.data.snapshots import RecoveryBundle, find_recovery_bundle, judge_by_catalogs, open_repository
+from tasks.data.snapshots import RecoveryBundle, find_recovery_bundle, judge_cluster_file, open_repository
 from tasks.errors import InputError
 from tasks.machines.hosts.control_plane_files import ControlPlaneFiles
 from tasks.operations.backup.recovered_cluster_file import BackupLocation, extract_recovery_bundle, recover_cluster_file
@@ -159,7 +159,7 @@ def run_snapshots_bundle(
     with open_repository(cluster) as repository:
         repository.check_any_store_readable()
         _, bundle = find_recovery_bundle(repository, snapshot)
-        is_outdated = bool(judge_by_catalogs(cluster, repository.catalogs).outdated)
+        is_outdated = bool(judge_cluster_file(cluster, catalogs=repository.catalogs).outdated)
     _check_cluster_name(bundle, cluster.name)
     trusted = repository.catalogs[0].trusted_keys or ""
     cluster_file = recover_cluster_file(bundle, location, new_hosts, PathContext(destination.absolute()), trusted)

@@ -33,7 +33,7 @@ from tasks.data.retention.snapshot_removal import (
     resolve_snapshot_names,
     review_retention,
 )
-from tasks.data.snapshots import Catalog, advise_on_outdated_file, judge_by_catalogs, judge_cluster_file
+from tasks.data.snapshots import Catalog, advise_on_outdated_file, judge_cluster_file
 from tasks.data.snapshots.capture.withheld_uploads import list_withheld_stores
 from tasks.data.snapshots.catalog import note_missing_keys, read_catalog
 from tasks.data.snapshots.format.signing import load_trusted_public_keys
@@ -122,7 +122,7 @@ class PruneReview:
         for name in paused.keys() & {review.store for review in store_reviews}:
             emit("warning", Message(f"{name}: retention is paused: ", paused[name].message))
         read_catalogs = [review.catalog for review in store_reviews]
-        if (status := judge_by_catalogs(cluster, read_catalogs)).outdated:
+        if (status := judge_cluster_file(cluster, catalogs=read_catalogs)).outdated:
             remedy = advise_on_outdated_file(cluster, status, read_catalogs)
             emit("warning", Message(f"retention is paused, since {status.describe()}; ", remedy))
         for name, error in errors.items():
@@ -209,7 +209,7 @@ def _review_catalogs(
     )
     errors = {**read_errors, **review_errors}
     raise_if_errors([error for error in errors.values() if isinstance(error, (Refused, InputError))])
-    is_outdated = bool(judge_by_catalogs(cluster, catalogs.values()).outdated)
+    is_outdated = bool(judge_cluster_file(cluster, catalogs=catalogs.values()).outdated)
     paused = catalogs.keys() if is_outdated else list_withheld_stores(cluster, catalogs.values()).keys()
     for name in paused & reviews_by_store.keys():
         decisions = keep_all_but_named(reviews_by_store[name].decisions, ids_to_remove[name])

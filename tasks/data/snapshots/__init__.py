@@ -11,7 +11,7 @@
 Each name is imported when it is first used. A database on this machine has a front of its own, :mod:`.database`.
 """
 
-lazy from tasks.data.snapshots.bundle.current_file import advise_on_outdated_file, judge_by_catalogs, judge_cluster_file
+lazy from tasks.data.snapshots.bundle.current_file import advise_on_outdated_file, judge_cluster_file
 lazy from tasks.data.snapshots.bundle.recovery_bundle import RecoveryBundle
 lazy from tasks.data.snapshots.bundle.search import find_recovery_bundle
 lazy from tasks.data.snapshots.capture.change_watcher import ChangeWatcher
@@ -53,7 +53,6 @@ __all__ = [
     "VerifiedContents",
     "advise_on_outdated_file",
     "find_recovery_bundle",
-    "judge_by_catalogs",
     "judge_cluster_file",
     "open_repository",
     "open_snapshot_capture",

@@ -33,6 +33,21 @@ class AuthSetup:
     roles: Mapping[str, frozenset[Permission]] = field(default_factory=dict)
 
 
+class StoredUsers(NamedTuple):
+    """A database's users and roles, their revision, and the bcrypt hash of each user that has a password."""
+
+    revision: int
+    setup: AuthSetup
+    hashes: Mapping[str, bytes]
+
+
+class PasswordUser(NamedTuple):
+    """A user of etcd's authentication, and the bcrypt hash of its password."""
+
+    name: str
+    password_hash: bytes
+
+
 class AuthRequest(NamedTuple):
     """A method of etcd's service ``Auth``, and the fields of its request, without a password."""
 

@@ -34,9 +34,9 @@ from tasks.data.clients.issued_certificates import read_issued_certificates
 from tasks.data.clients.user_steps import describe_locked_out_certificates, list_user_notes, list_user_steps
 from tasks.data.cluster.state import ClusterState
 from tasks.data.copies import RestoreSource
-from tasks.data.snapshots import judge_by_catalogs
-from tasks.data.snapshots.database import DatabaseReader, StoredUsers, encode_auth_buckets
-from tasks.machines.etcd.users import AuthSetup, PasswordMatch
+from tasks.data.snapshots import judge_cluster_file
+from tasks.data.snapshots.database import DatabaseReader
+from tasks.machines.etcd.users import AuthSetup, PasswordMatch, StoredUsers
 from tasks.machines.hosts.history_file import merge_host_histories
 from tasks.operations.restore.auth import PreviousAuth
 from tasks.operations.restore.login import hash_password, matches_hash, select_logins, was_password_used
@@ -44,25 +44,25 @@ from tasks.operations.restore.previous_auth import read_previous_users
 
 
 class RestoredUsers(NamedTuple):
-    """The cluster with the clients and the login that count, the new buckets with users and roles, and the notes."""
+    """The cluster with the clients and the login that count, the users if they change, and the plan's notes."""
 
     cluster: Cluster
-    buckets: Mapping[bytes, list[tuple[bytes, bytes]]]
+    changed: StoredUsers | None
     notes: tuple[Wording, ...]
 
 
 def plan_restored_users(
     state: ClusterState, source: RestoreSource, previous_auth: PreviousAuth | None
 ) -> RestoredUsers:
-    """Compare the data with ``clients`` and the newest known users; without a difference, no bucket is replaced."""
+    """Compare the data with ``clients`` and the newest known users; without a difference, nothing is replaced."""
     cluster, owner = state.cluster, source.others.owner
     if owner and owner.name == cluster.name:  # at first, the run has read only a few manifests, and waited only briefly
-        cluster = replace(cluster, file_status=judge_by_catalogs(cluster, source.others.catalogs))
+        cluster = replace(cluster, file_status=judge_cluster_file(cluster, catalogs=source.others.catalogs))
     is_outdated = cluster.file_status.is_outdated_in("clients")
     if cluster.is_externally_managed or not (
         cluster.clients is not None or is_outdated or source.contents.auth_enabled
     ):
-        return RestoredUsers(cluster, {}, ())
+        return RestoredUsers(cluster, None, ())
     with DatabaseReader.open(source.database.path) as reader:
         stored = reader.read_users()
     read_previous = cache(partial(read_previous_users, state, source, previous_auth))
@@ -76,7 +76,7 @@ def plan_restored_users(
         clients, kept_names = select_current_clients(cluster, known_clients, on_hosts)
         notes += _describe_omitted_clients(cluster, () if clients is None else known_clients.keys() - clients.keys())
     if clients is None:
-        users = RestoredUsers(replace(cluster, clients=None), {}, tuple(notes))
+        users = RestoredUsers(replace(cluster, clients=None), None, tuple(notes))
         return _omit_ended_access(users, state, stored, read_previous, kept_admins)
 
     removed_names = [name for name in clients if was_removed((read_previous() or stored).setup, name)]
@@ -127,7 +127,7 @@ def plan_restored_users(
     if previous_auth and not previous_auth.status.is_enabled:  # until now, every certificate had access
         certificates = read_issued_certificates(cluster, source.others.unread_stores)
         notes += describe_locked_out_certificates(cluster, changes, certificates)
-    return RestoredUsers(cluster, _encode_changes(stored, target, hashes), tuple(notes))
+    return RestoredUsers(cluster, _select_if_changed(stored, target, hashes), tuple(notes))
 
 
 def _add_passwords(
@@ -168,16 +168,14 @@ def _omit_ended_access(
     roles = {name: granted for name, granted in newest.setup.roles.items() if name.startswith(ROLE_PREFIX)}
     hashes = {name: value for name, value in stored.hashes.items() if name not in names}
     hashes |= {name: value for name, value in newest.hashes.items() if name in names}
-    buckets = _encode_changes(stored, replace(setup, users=users, roles={**setup.roles, **roles}), hashes)
+    changed = _select_if_changed(stored, replace(setup, users=users, roles={**setup.roles, **roles}), hashes)
     notes = (f"{name} was removed, and stays so" for name in sorted(names - users.keys()))
-    return RestoredUsers(restored.cluster, buckets, (*restored.notes, *notes))
+    return RestoredUsers(restored.cluster, changed, (*restored.notes, *notes))
 
 
-def _encode_changes(
-    stored: StoredUsers, target: AuthSetup, hashes: Mapping[str, bytes]
-) -> Mapping[bytes, list[tuple[bytes, bytes]]]:
+def _select_if_changed(stored: StoredUsers, target: AuthSetup, hashes: Mapping[str, bytes]) -> StoredUsers | None:
     is_unchanged = (target, hashes) == (stored.setup, stored.hashes)
-    return {} if is_unchanged else encode_auth_buckets(target, hashes, max(stored.revision, 1) + 1)
+    return None if is_unchanged else StoredUsers(max(stored.revision, 1) + 1, target, hashes)
 
 
 def _find_replaced_passwords(

@@ -18,10 +18,10 @@ from tasks.base.config.secrets import Secret
 from tasks.base.messages import Wording
 from tasks.data.clients.declared_users import CREATED_ROLE, hash_used_password, list_password_records, was_removed
 from tasks.data.copies import RestoreSource
-from tasks.data.snapshots.database import DatabaseContents, PasswordUser, StoredUsers
+from tasks.data.snapshots.database import DatabaseContents
 from tasks.errors import Refused
 from tasks.machines.etcd.errors import ADD_LOGIN_REMEDY
-from tasks.machines.etcd.users import MAX_PASSWORD_BYTES, ROOT
+from tasks.machines.etcd.users import MAX_PASSWORD_BYTES, ROOT, PasswordUser, StoredUsers
 from tasks.machines.pki.client import read_client_cert_name
 
 _SALT_BYTES = 16

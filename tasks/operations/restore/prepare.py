@@ -114,7 +114,7 @@ def prepare_restore(state: ClusterState, source: RestoreSource, request: Restore
     planned_at = request.approval_asked_at or time.time()
     revoked_ttl = choose_revoked_ttl(request.leases, source, state.facts.values(), planned_at)
     edits = plan_database_changes(source.contents, revoked_ttl, names, login=cluster.client_login)
-    edits = replace(edits, buckets=users.buckets)
+    edits = replace(edits, users=users.changed)
     if cluster.clients is not None:  # they include ours
         edits = replace(edits, admins=(), password_admin=None)
     file, excerpt = write_restored_files(cluster, source.database, edits, scratch)

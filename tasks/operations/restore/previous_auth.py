@@ -14,9 +14,10 @@ from tasks.base.output.progress import emit
 from tasks.data.cluster.state import ClusterState, data_dir_timeline_number, unmanaged_timeline_number
 from tasks.data.copies import RestoreSource
 from tasks.data.snapshots import Catalog, CatalogEntry, Repository
-from tasks.data.snapshots.database import DatabaseReader, StoredUsers
+from tasks.data.snapshots.database import DatabaseReader
 from tasks.errors import EtcdFlowsError
 from tasks.machines.etcd.members import UNUSED_AUTH, AuthStatus
+from tasks.machines.etcd.users import StoredUsers
 from tasks.machines.hosts.data_dir_files import MEMBER_DB_PATH
 from tasks.machines.parallel import in_thread, run_on_hosts
 from tasks.machines.ssh.shell import open_shell

@@ -23,11 +23,11 @@ from tasks.data.cluster.member_status import MemberReports
 from tasks.data.copies import Loss, RestoreSource
 from tasks.data.snapshots import judge_cluster_file
 from tasks.data.snapshots.capture.member import manifest_members_from_config
-from tasks.data.snapshots.database import DatabaseEdits, DatabaseReader, encode_auth_buckets
+from tasks.data.snapshots.database import DatabaseEdits, DatabaseReader
 from tasks.data.snapshots.database.contents import edit_database, read_database_contents
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.machines.etcd.client import EtcdClient
-from tasks.machines.etcd.users import AuthSetup
+from tasks.machines.etcd.users import AuthSetup, StoredUsers
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.hosts.history_file import get_host_history, history_file_path
 from tasks.machines.parallel import ParallelResults
@@ -182,7 +182,7 @@ class OutdatedSite:
 
     def _fetch(self, scratch: Path) -> RestoreSource:
         path = create_empty_database(scratch / "snapshot.db")
-        edit_database(path, DatabaseEdits(buckets=encode_auth_buckets(self.users, {}, _AUTH_REVISION)))
+        edit_database(path, DatabaseEdits(users=StoredUsers(_AUTH_REVISION, self.users, {})))
         timeline = self._state.current_timeline_number
         return make_source(path=path, contents=read_database_contents(path), timeline=timeline)
 

@@ -14,7 +14,7 @@ from tasks.base.config.secrets import SecretRef
 from tasks.base.overrides import Override
 from tasks.data.copies import RestoreSource
 from tasks.data.copies.loss_text import list_loss_statements
-from tasks.data.snapshots.database import Database, DatabaseContents, PasswordUser
+from tasks.data.snapshots.database import Database, DatabaseContents
 from tasks.data.snapshots.database.bolt_file import BoltEditor, BoltFile
 from tasks.data.snapshots.database.contents import edit_database, read_database_contents
 from tasks.data.snapshots.database.excerpt import compute_patch
@@ -22,6 +22,7 @@ from tasks.data.snapshots.segments.rebuild import write_compacted_copy
 from tasks.errors import Refused
 from tasks.machines.etcd.leases import GrantedLease
 from tasks.machines.etcd.members import WITNESS_TTL_SECONDS, AuthStatus
+from tasks.machines.etcd.users import PasswordUser
 from tasks.operations.restore.auth import PreviousAuth
 from tasks.operations.restore.checks import restore_source_errors
 from tasks.operations.restore.contents import (

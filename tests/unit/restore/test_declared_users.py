@@ -15,11 +15,11 @@ from tasks.data.clients.declared_users import diff_users, list_stored_clients
 from tasks.data.cluster.state import build_cluster_state
 from tasks.data.copies import SnapshotChoice
 from tasks.data.snapshots import judge_cluster_file
-from tasks.data.snapshots.database import DatabaseEdits, DatabaseReader, StoredUsers, encode_auth_buckets
+from tasks.data.snapshots.database import DatabaseEdits, DatabaseReader
 from tasks.data.snapshots.database.bolt_file import create_empty_bolt_file
 from tasks.data.snapshots.database.contents import edit_database, read_database_contents
 from tasks.machines.etcd.members import UNUSED_AUTH, AuthStatus
-from tasks.machines.etcd.users import AuthSetup
+from tasks.machines.etcd.users import AuthSetup, StoredUsers
 from tasks.machines.hosts.facts import FileFact
 from tasks.machines.hosts.history_file import history_file_path
 from tasks.operations.restore import declared_users, prepare
@@ -68,7 +68,7 @@ def restore_data(
 ) -> tuple[StoredUsers, str]:
     """With ``has_hosts``, they have the history, but not ``stored_lines``, and no data."""
     path = create_empty_database(Path(tempfile.mkdtemp(dir=scratch)) / "snapshot.db")
-    edit_database(path, DatabaseEdits(buckets=encode_auth_buckets(data.setup, data.hashes, data.revision)))
+    edit_database(path, DatabaseEdits(users=data))
     source = make_source(path=path, contents=read_database_contents(path), timeline=TIMELINE)
     facts = {host.name: bare_host_facts(cluster, host) for host in cluster.hosts if has_hosts}
     for host in cluster.with_only_hosts(facts).hosts:
@@ -76,7 +76,7 @@ def restore_data(
         facts[host.name].files[name] = FileFact(name, "file", content=content)
     cluster = replace(cluster, file_status=judge_cluster_file(cluster, SettingHistory(frozenset(stored_lines))))
     users = plan_restored_users(build_cluster_state(cluster, facts, {}, {}, (), ()), source, previous)
-    edit_database(path, DatabaseEdits(buckets=users.buckets))
+    edit_database(path, DatabaseEdits(users=users.changed))
     with DatabaseReader.open(path) as reader:
         return reader.read_users(), "\n".join(map(str, users.notes))
 
@@ -178,7 +178,7 @@ def test_a_file_from_before_clients_revives_no_removed_client(tmp_path: Path, mo
     used, outdated = use_files(*texts)
     path = create_empty_database(tmp_path / "snapshot.db")
     setup = diff_users(used[0], {}, AuthSetup(), lambda *_: "none").target
-    edit_database(path, DatabaseEdits(buckets=encode_auth_buckets(setup, {}, REVISION)))
+    edit_database(path, DatabaseEdits(users=StoredUsers(REVISION, setup, {})))
     source = make_source(path=path, contents=read_database_contents(path), timeline=TIMELINE)
 
     monkeypatch.setattr(prepare, "check_source_allowed", lambda *_: None)

@@ -65,12 +65,22 @@ class SignedManifest(NamedTuple):
     signer: str
 
 
-def judge_cluster_file(cluster: Cluster, *histories: SettingHistory, members: Iterable[str] = ()) -> FileStatus:
-    """Compare the cluster file with these histories and members' names, and with what the run has read before."""
+def judge_cluster_file(
+    cluster: Cluster, *histories: SettingHistory, members: Iterable[str] = (), catalogs: Collection[Catalog] = ()
+) -> FileStatus:
+    """Compare the cluster file with these histories and members' names, and with what the run has read before.
+
+    Args:
+        catalogs: Their histories count, too; so do the members of their newest backup, if no others are known.
+    """
     history = cluster.file_status.history
-    for other_history in histories:
+    for other_history in (*histories, *(extract_history(catalog.entries) for catalog in catalogs)):
         history |= other_history
-    file = replace(_read_file_settings(cluster), members=frozenset(members) or cluster.file_status.file.members)
+    manifests = [entry.manifest for catalog in catalogs for entry in catalog.entries if is_in_order(entry.manifest)]
+    newest = max(manifests, key=lambda manifest: manifest.id, default=None)
+    stored_members = frozenset(member.name for member in (newest.members if newest else ()))
+    known_members = frozenset(members) or cluster.file_status.file.members or stored_members
+    file = replace(_read_file_settings(cluster), members=known_members)
     locations = {used.location for used in history.list_copies() if used.copy_id == file.copy_id} - {file.location}
     other_locations = frozenset(location for location in locations if _has_other_file(location, cluster.source))
     return compare_with_history(replace(file, other_locations=other_locations), history)
@@ -89,14 +99,6 @@ def _has_other_file(location: str, source: Path | None) -> bool:
     with suppress(OSError, ValueError):
         return not filecmp.cmp(path, source, shallow=False)
     return False
-
-
-def judge_by_catalogs(cluster: Cluster, catalogs: Collection[Catalog]) -> FileStatus:
-    """Like :func:`judge_cluster_file`, with the histories in catalogs, and the members of their newest backup."""
-    manifests = [entry.manifest for catalog in catalogs for entry in catalog.entries if is_in_order(entry.manifest)]
-    newest = max(manifests, key=lambda manifest: manifest.id, default=None)
-    members = cluster.file_status.file.members or [member.name for member in (newest.members if newest else ())]
-    return judge_cluster_file(cluster, *(extract_history(catalog.entries) for catalog in catalogs), members=members)
 
 
 def _read_file_settings(cluster: Cluster) -> FileSettings:

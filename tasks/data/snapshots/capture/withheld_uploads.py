@@ -11,12 +11,7 @@ from tasks.base.config.setting_history import PLAIN_DATA, SettingHistory
 from tasks.base.config.snapshots import SnapshotSettings
 from tasks.base.messages import Command, Message
 from tasks.base.overrides import Override
-from tasks.data.snapshots.bundle.current_file import (
-    judge_by_catalogs,
-    judge_cluster_file,
-    list_retired_keys,
-    read_store_history,
-)
+from tasks.data.snapshots.bundle.current_file import judge_cluster_file, list_retired_keys, read_store_history
 from tasks.data.snapshots.catalog import Catalog
 from tasks.data.snapshots.format.age_keys import EncryptionKeys, load_encryption_keys, load_recipients
 from tasks.data.snapshots.stores.base import SnapshotStore
@@ -118,7 +113,7 @@ def list_withheld_stores(cluster: Cluster, catalogs: Iterable[Catalog]) -> dict[
         return {}
     errors = settings.encryption_choice_errors
     for catalog in catalogs:
-        retired_keys = list_retired_keys(judge_by_catalogs(cluster, [catalog]), recipients)
+        retired_keys = list_retired_keys(judge_cluster_file(cluster, catalogs=[catalog]), recipients)
         if retired_keys and catalog.store not in errors:
             errors[catalog.store] = _retired_keys_error(cluster, catalog.store, retired_keys)
     return errors

@@ -4,15 +4,10 @@ A :class:`Database` is verified, served, edited and prepared for a restore. A :c
 without etcd, also on a host. :func:`salvage_to_file` writes a new one from a damaged one.
 """
 
-lazy from tasks.data.snapshots.database.contents import (
-    K8S_ENCRYPTED_PREFIX_REGEX,
-    DatabaseContents,
-    DatabaseEdits,
-    PasswordUser,
-)
+lazy from tasks.data.snapshots.database.contents import K8S_ENCRYPTED_PREFIX_REGEX, DatabaseContents, DatabaseEdits
 lazy from tasks.data.snapshots.database.file import Database
 lazy from tasks.data.snapshots.database.member_files import MemberFiles
-lazy from tasks.data.snapshots.database.reader import DatabaseReader, StoredUsers, encode_auth_buckets
+lazy from tasks.data.snapshots.database.reader import DatabaseReader
 lazy from tasks.data.snapshots.salvage.report import SalvageReport, salvage_to_file
 
 __all__ = [
@@ -22,9 +17,6 @@ __all__ = [
     "DatabaseEdits",
     "DatabaseReader",
     "MemberFiles",
-    "PasswordUser",
     "SalvageReport",
-    "StoredUsers",
-    "encode_auth_buckets",
     "salvage_to_file",
 ]

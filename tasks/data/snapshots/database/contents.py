@@ -14,18 +14,19 @@ the rest.
 import hashlib
 import re
 import struct
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Literal, NamedTuple, get_args
+from typing import Literal, get_args
 
 from tasks.base.output.progress import report_if_slow
 from tasks.base.protobuf import parse_message
 from tasks.base.protobuf_fields import read_varint
 from tasks.data.snapshots.database.bolt_file import PAGE_SIZES, BoltEditor, BoltFile, BoltItem
-from tasks.data.snapshots.database.messages import AlarmMember, KeyValue, Lease, User, UserOptions
+from tasks.data.snapshots.database.messages import AlarmMember, KeyValue, Lease, Role, User, UserOptions
 from tasks.machines.etcd.leases import GrantedLease
 from tasks.machines.etcd.members import WITNESS_TTL_SECONDS, AuthStatus
+from tasks.machines.etcd.users import PasswordUser, StoredUsers
 from tasks.machines.hosts.json_records import parse_json_object
 
 CHECKSUM_TRAILER_BYTES = hashlib.sha256().digest_size
@@ -101,13 +102,6 @@ SALVAGE_NOTES: dict[SalvageVerdict, str] = {
 }
 
 
-class PasswordUser(NamedTuple):
-    """A user of etcd's authentication, and the bcrypt hash of its password."""
-
-    name: str
-    password_hash: bytes
-
-
 @dataclass(frozen=True)
 class DatabaseContents:
     """A summary of an etcd database: revisions, number of keys, leases, alarms, users and members."""
@@ -153,7 +147,7 @@ class DatabaseEdits:
     disable_auth: bool = False  # whether to turn authentication off; users and roles are kept
     admins: tuple[str, ...] = ()  # users that get the role root and no password: they log in with their certificates
     password_admin: PasswordUser | None = field(default=None, repr=False)  # gets the role root and this password
-    buckets: Mapping[bytes, list[BoltItem]] = field(default_factory=dict, repr=False)  # to replace, with sorted items
+    users: StoredUsers | None = field(default=None, repr=False)  # replace all users and roles
 
     def __bool__(self) -> bool:
         return self != DatabaseEdits(revision=self.revision)
@@ -261,10 +255,11 @@ def edit_database(path: Path, edits: DatabaseEdits) -> None:
         OSError: The file can't be written.
     """
     revoked = {lease.id for lease in edits.revoke}
+    buckets = _encode_auth_buckets(edits.users) if edits.users else {}
     with BoltFile(path) as file:
         auth = [(key, b"\x00" if key == b"authEnabled" else value) for key, value in file.items(b"auth")]
         leases = [(key, value) for key, value in file.items(b"lease") if f"{_decode_uint64(key):x}" not in revoked]
-        users = dict(edits.buckets.get(b"authUsers") or file.items(b"authUsers"))
+        users = dict(buckets.get(b"authUsers") or file.items(b"authUsers"))
     admins = {name.encode(): _encode_root_user(name.encode(), b"") for name in edits.admins}
     if admin := edits.password_admin:
         admins[admin.name.encode()] = _encode_root_user(admin.name.encode(), admin.password_hash)
@@ -272,7 +267,7 @@ def edit_database(path: Path, edits: DatabaseEdits) -> None:
         if edits.disable_auth:
             editor.replace(b"auth", auth)
         users_bucket = {b"authUsers": sorted((users | admins).items())} if admins else {}
-        for bucket, items in {**edits.buckets, **users_bucket}.items():
+        for bucket, items in {**buckets, **users_bucket}.items():
             editor.replace(bucket, items)
         if edits.clear_alarms:
             editor.replace(b"alarm", [])
@@ -280,6 +275,24 @@ def edit_database(path: Path, edits: DatabaseEdits) -> None:
             editor.replace(b"lease", leases)
             editor.append(b"key", _revocation_records(edits))
         editor.commit()
+
+
+def _encode_auth_buckets(stored: StoredUsers) -> dict[bytes, list[BoltItem]]:
+    """Return the items of etcd's three buckets for authentication. A user without a hash gets no password."""
+    revision, setup, hashes = stored
+    users, roles = list[BoltItem](), list[BoltItem]()
+    # etcd searches a user's roles and a role's permissions by bisection, so both are sorted.
+    for name, role_names in setup.users.items():
+        user = User(name=name.encode(), password=hashes.get(name), roles=sorted(map(str.encode, role_names)))
+        user.options.no_password = name not in hashes
+        users.append((user.name, user.SerializeToString()))
+    for name, permissions in setup.roles.items():
+        role = Role(name=name.encode())
+        for key, range_end, kind in sorted(permissions):
+            role.permissions.add(type=kind, key=key, range_end=range_end)
+        roles.append((role.name, role.SerializeToString()))
+    auth = [(b"authEnabled", bytes([setup.is_enabled])), (b"authRevision", revision.to_bytes(8, "big"))]
+    return {b"auth": auth, b"authUsers": sorted(users), b"authRoles": sorted(roles)}
 
 
 def _encode_root_user(name: bytes, password_hash: bytes) -> bytes:

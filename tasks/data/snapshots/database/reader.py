@@ -1,27 +1,19 @@
-"""Reads parts of a database without etcd, on this machine or on a host; and encodes its users and roles."""
+"""Reads parts of a database without etcd, on this machine or on a host."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import NamedTuple, Self
+from typing import Self
 
 from tasks.base.protobuf import parse_message
 from tasks.data.snapshots.database import messages
-from tasks.data.snapshots.database.bolt_file import BoltFile, BoltItem, parse_meta_pages
+from tasks.data.snapshots.database.bolt_file import BoltFile, parse_meta_pages
 from tasks.data.snapshots.database.contents import iter_mvcc_records, read_auth_status
 from tasks.data.snapshots.segments.files import parse_record_revision
 from tasks.machines.etcd.members import AuthStatus
-from tasks.machines.etcd.users import AuthSetup, Permission
+from tasks.machines.etcd.users import AuthSetup, Permission, StoredUsers
 lazy from tasks.data.snapshots.database.remote import open_remote_database
 lazy from tasks.machines.ssh.shell import Shell
-
-
-class StoredUsers(NamedTuple):
-    """A database's users and roles, their revision, and the bcrypt hash of each user that has a password."""
-
-    revision: int
-    setup: AuthSetup
-    hashes: Mapping[str, bytes]
 
 
 class DatabaseReader:
@@ -98,20 +90,3 @@ class DatabaseReader:
             if record.key == key and record.mod_revision >= revision:
                 return bytes(record.value)
         raise self._file.damage_error(f"has no record at revision {revision}")
-
-
-def encode_auth_buckets(setup: AuthSetup, hashes: Mapping[str, bytes], revision: int) -> dict[bytes, list[BoltItem]]:
-    """Return the items of etcd's three buckets for authentication. A user without a hash gets no password."""
-    users, roles = list[BoltItem](), list[BoltItem]()
-    # etcd searches a user's roles and a role's permissions by bisection, so both are sorted.
-    for name, role_names in setup.users.items():
-        user = messages.User(name=name.encode(), password=hashes.get(name), roles=sorted(map(str.encode, role_names)))
-        user.options.no_password = name not in hashes
-        users.append((user.name, user.SerializeToString()))
-    for name, permissions in setup.roles.items():
-        role = messages.Role(name=name.encode())
-        for key, range_end, kind in sorted(permissions):
-            role.permissions.add(type=kind, key=key, range_end=range_end)
-        roles.append((role.name, role.SerializeToString()))
-    auth = [(b"authEnabled", bytes([setup.is_enabled])), (b"authRevision", revision.to_bytes(8, "big"))]
-    return {b"auth": auth, b"authUsers": sorted(users), b"authRoles": sorted(roles)}
