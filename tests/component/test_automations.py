@@ -55,6 +55,7 @@ with PrefectRun() as run, closing(run):
             publish_passed(cluster, (event[1:],))
         else:
             publish_event(event, cluster, {})
+        assert run.wait_for_delivery()  # at its end, a command would wait only ten seconds for all of them
 """
 #: What the watcher does in each round.
 PASS_ON = """

@@ -436,9 +436,9 @@ def test_the_manuals_script_waits_for_an_approval_and_the_result_is_announced(si
     site.start()
     site.python(SAVE_SECRET, stdin=site.secrets.block)
     site.wait_for_first_checks(1)
-    for words in (["bootstrap-cluster"], ["snapshot-backup"]):
-        assert (result := site.run(*words, "alpha")).returncode == 0, result
-    assert site.run("etcdctl", "alpha", "--", "put", "key", "bad").returncode == 0
+    put = "etcdctl alpha -- put key"
+    for step in ("bootstrap-cluster alpha", f"{put} good", "snapshot-backup alpha", f"{put} bad"):
+        assert (result := site.run(*step.split())).returncode == 0, result
     blocks = re.findall(r"```bash\n(.*?)```", (ROOT / "docs/automation.md").read_text(), re.DOTALL)
     script = next(block for block in blocks if "ASKED" in block).replace('"confirm": "prod-a", ', "")
     script = script.replace("prod-a", "alpha").replace(":4200", f":{site.port}").replace("~/.local/", "~/")
@@ -459,7 +459,9 @@ def test_the_manuals_script_waits_for_an_approval_and_the_result_is_announced(si
             runbook.kill()
     assert (runbook.returncode, "restored" in output) == (0, True), output
     result_text = webhook.wait_for({subject := "A restore of an etcd cluster is complete (alpha, disaster-restore)"})
-    assert re.search(r"undone .*Requested by on call: disks lost\nApproved by \w", result_text[subject], re.DOTALL)
+    assert re.search(
+        r"undone +1 write.*Requested by on call: disks lost\nApproved by \w", result_text[subject], re.DOTALL
+    )
     webhook.server.shutdown()
 
 
