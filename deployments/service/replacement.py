@@ -15,6 +15,7 @@ from deployments.service.system import Account, ServiceStep, get_service_account
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.current_cluster import use_cluster
 from tasks.base.config.load import parse_cluster
+from tasks.base.config.setting_history import HOST_SETTINGS
 from tasks.base.messages import Message
 from tasks.base.output.units import format_time
 from tasks.data.cluster.authority import recover_ca_if_missing
@@ -79,7 +80,9 @@ def propose_current_file(handover: Handover) -> None:
     text = _with_own_paths(stored, handover)
     current = parse_cluster(text.encode(), handover.file, handover.source.context.environ).cluster
     has_all_members = {member.name for member in current.members} <= {member.name for member in kept.members}
-    is_successor = bool(status.history.lines and status.history.list_changes(status.file))
+    # A setting that the stores don't record, or only for each signer, always looks like an edit.
+    changes = {name.partition("#")[0] for name in status.history.list_changes(status.file)}
+    is_successor = bool(status.history.lines) and not all(map(HOST_SETTINGS.fullmatch, changes))
     if text == handover.source.text or (is_successor and has_all_members and not status.outdated):
         return
     if newest.manifest.has_outdated_file:  # then the file is that of an earlier backup

@@ -10,8 +10,11 @@ from deployments.service import replacement
 from deployments.service.confirmation import Confirmation
 from deployments.service.handover import Handover, read_cluster
 from deployments.service.system import Account
+from tasks.base.config.load import load_cluster
 from tasks.base.config.secrets import SecretRef
+from tasks.base.config.setting_history import SettingHistory
 from tasks.base.output.plain import format_plain
+from tasks.data.snapshots import judge_cluster_file
 from tasks.errors import Refused
 from tests.support.snapshots.frozen_stores import unpack_frozen_store
 
@@ -58,6 +61,21 @@ def test_the_stored_file_is_proposed_with_its_signer_and_needs_a_confirmation(tm
     with pytest.raises(Refused, match="need a confirmation"):
         Confirmation(("another",), plan_only=False).ask("frozen", handover.proposal)
     assert Confirmation(("frozen",), plan_only=False).ask("frozen", handover.proposal)
+
+
+@pytest.mark.parametrize(("edit", "is_proposed"), [("", True), ("etcd: {quota: 4GiB}\n", False)])
+def test_a_text_that_no_store_records_does_not_make_a_kept_file_the_later_one(
+    edit: str, is_proposed: bool, tmp_path: Path, signer: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    text = KEPT_FILE.format(key=signer).replace("before", "m1") + "maintenance: {before_restart: a, after_restart: b}\n"
+    (file := tmp_path / "frozen.yaml").write_text(text)
+    recorded = judge_cluster_file(load_cluster(file).cluster).record().list_lines_for_stores()
+    history = SettingHistory(frozenset(recorded))  # the release that has written the store has recorded none
+    monkeypatch.setattr(replacement, "judge_cluster_file", lambda kept, **_: judge_cluster_file(kept, history))
+    file.write_text(text + edit)
+    handover = read_cluster(Account.from_uid(os.geteuid()), file, {})
+    replacement.propose_current_file(handover)
+    assert handover.is_from_store == is_proposed
 
 
 def test_a_file_that_no_listed_key_has_signed_is_not_proposed(tmp_path: Path, signer: str) -> None:
