@@ -446,6 +446,10 @@ def test_the_check_says_what_a_restore_of_the_etcd_of_etcdadm_needs(
     (host,), product = lab.boot_fresh_hosts(1), make_product()
     other_units.install_cluster(other_units.KUBESPRAY, [host], etcd_binaries("3.5.1"))
     init_cluster_file(product, [host])
+    content = yaml.safe_load(product.file.read_text())
+    encryption = content["snapshots"]["encryption"]
+    encryption["copied_keys"] = [*encryption["recipients"]]  # or the promise would name the key first
+    product.write(content)
     product.run_ok("snapshot-backup")
     report = product.run("check-cluster").json
     promise = report["promises"][-1]
@@ -453,7 +457,6 @@ def test_the_check_says_what_a_restore_of_the_etcd_of_etcdadm_needs(
     assert "etcdutl 3.5.1 can't raise revisions" in promise["evidence"]
     assert any(f'set `version: "{VERSION}"` below `etcd`' in finding["remedy"] for finding in report["findings"])
 
-    content = yaml.safe_load(product.file.read_text())
     product.write(content | {"etcd": content["etcd"] | {"version": VERSION}})
     assert "raise revisions" not in product.run("check-cluster").output
     product.run_ok("disaster-restore", "--snapshot", "latest", "--confirm", "prod-a")
