@@ -520,6 +520,48 @@ def test_a_restart_repeats_the_runs_that_change_nothing_and_calls_nobody_for_the
     webhook.server.shutdown()
 
 
+#: Holds the lock of a cluster until it is killed, as a run does that hangs.
+HOLD_LOCK = """
+import signal, sys
+from pathlib import Path
+from tasks.base.config.load import load_cluster
+from tasks.data.cluster.locking import host_lock
+cluster = load_cluster(Path(sys.argv[1])).cluster
+with host_lock(cluster.hosts, cluster.name, "renew-certificates"):
+    print("locked", flush=True)
+    signal.pause()
+"""
+
+
+@pytest.mark.extended  # tests/unit/incidents has the rules; this waits until a lock no longer explains an outage
+def test_a_lost_quorum_is_reported_while_another_run_holds_the_lock(site: ServeSite) -> None:
+    def list_outages(status: str) -> list[dict[str, Any]]:
+        return [body for body in webhook.bodies if (body["severity"], body["status"]) == ("critical", status)]
+
+    webhook, file = Webhook(), site.directory / "clusters/alpha.yaml"
+    text = file.read_text().replace("block:ca-passphrase", "env:AGE_IDENTITY")
+    file.write_text(f"{text}receivers: [{{name: oncall, webhook: {{url: '{webhook.url}'}}}}]\n")
+    for command in ("bootstrap-cluster", "snapshot-backup"):
+        assert (result := site.run(command, "alpha")).returncode == 0, result
+    site.start()
+    site.wait_for_first_checks(1)
+    (etcd,) = (pid for pid, program in demo.find_processes_under(site.directory / "hosts").items() if program == "etcd")
+    argv = [sys.executable, "-c", HOLD_LOCK, str(file)]
+    with subprocess.Popen(argv, env=site.environ, cwd=ROOT, stdout=subprocess.PIPE) as holder:
+        try:
+            assert holder.stdout
+            assert holder.stdout.readline() == b"locked\n"
+            os.kill(etcd, signal.SIGSTOP)
+            wait_until("the outage is told", lambda: list_outages("open"), 300)
+        finally:
+            os.kill(etcd, signal.SIGCONT)
+            holder.kill()
+    (outage,) = list_outages("open")
+    assert "longer than the run that holds its lock explains" in outage["body"]
+    wait_until("its end is told", lambda: outage["id"] in {body["id"] for body in list_outages("resolved")}, 240)
+    webhook.server.shutdown()
+
+
 @pytest.mark.extended  # test_a_restore_is_approved_by_plain_http covers the most important parts
 def test_serve_schedules_notifies_and_restarts_without_leaking_a_secret(
     site: ServeSite, etcd_release_dir: Path
