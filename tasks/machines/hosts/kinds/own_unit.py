@@ -82,7 +82,9 @@ if [ "$(systemctl show -p LoadState --value {self.unit})" = loaded ]; then
     def _is_current_script(self) -> str:
         """A test: whether the unit is enabled, and loaded as it is on the disk. A reload would prolong an outage."""
         show = f"systemctl show -p LoadState -p NeedDaemonReload -p UnitFileState {self.unit}"
-        return f'[ "$({show} | sort | paste -sd,)" = LoadState=loaded,NeedDaemonReload=no,UnitFileState=enabled ]'
+        is_loaded = f'[ "$({show} | sort | paste -sd,)" = LoadState=loaded,NeedDaemonReload=no,UnitFileState=enabled ]'
+        # The alias of an adopted unit is enough for that state, but starts nothing at boot.
+        return f"[ -L /etc/systemd/system/multi-user.target.wants/{self.unit} ] && {is_loaded}"
 
     def restart_script(self) -> str:
         """Restart the unit, without enabling it."""
