@@ -69,6 +69,10 @@ def test_all_flows_work_on_an_adopted_cluster(lab: Lab, make_product: MakeProduc
     adoption.update_cluster_file(existing=adoption.unit)
     assert "remove `existing`" in join_advice(product.run("check-cluster").json)
     adoption.update_cluster_file(existing=None)
+    first.exec("rm /etc/systemd/system/multi-user.target.wants/etcd.service")  # as 0.3.0 has left it
+    assert "will not start at boot" in str(product.run("check-cluster").json["findings"])
+    product.run_ok("bootstrap-cluster")
+    assert "will not start at boot" not in str(product.run("check-cluster").json["findings"])
     product.run_ok("renew-certificates", "--all")
     product.run_ok("replace-member", "etcd-02", *CONFIRM)
     assert adoption.hosts[1].exec(f"systemctl is-active {adoption.unit}") == "active\n"

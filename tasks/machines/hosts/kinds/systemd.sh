@@ -46,6 +46,13 @@ awaits_start() {
   done
 }
 
+# Argument: a unit whose state is "enabled". systemd remembers that state, and does not notice a link that was deleted
+# by hand (seen with 252). The alias that our unit has after an adoption is enough for it, too, but starts nothing.
+starts_at_boot() {
+  systemctl -q is-enabled -- "$1" 2>/dev/null || return 1
+  [ -n "${etcd_base-}" ] || [ -L "/etc/systemd/system/multi-user.target.wants/$1" ]
+}
+
 report_systemd() {
   read_unit "$1" || return 0
   half_seconds=0
@@ -54,8 +61,7 @@ report_systemd() {
     half_seconds=$((half_seconds + 1))
     read_unit "$1" || return 0
   done
-  # systemd remembers that property, and does not notice a link that was deleted by hand (seen with 252).
-  case $states in *UnitFileState=enabled*) systemctl -q is-enabled -- "$1" 2>/dev/null || states="$states
+  case $states in *UnitFileState=enabled*) starts_at_boot "$1" || states="$states
 UnitFileState=disabled" ;; esac
   blob service_systemd "$states"
   [ "${pid:-0}" = 0 ] || report_process "$pid"
