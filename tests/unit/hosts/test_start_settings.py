@@ -1,5 +1,6 @@
 """The settings of a member's next start, from its unit or its manifest, and how the member is reached with them."""
 
+import subprocess
 from collections.abc import Mapping
 
 import pytest
@@ -8,7 +9,7 @@ from tasks.machines.etcd.members import MemberListEntry
 from tasks.machines.hosts.fact_lines import FactLines
 from tasks.machines.hosts.settings.client_choice import choose_client_certificate
 from tasks.machines.hosts.settings.reader import Invocation, Word, read_settings
-from tasks.machines.hosts.settings.sources import MemberSettings, parse_member_settings
+from tasks.machines.hosts.settings.sources import SOURCE_FUNCTIONS, MemberSettings, parse_member_settings
 from tests.support.existing_clusters.etcdadm import EtcdadmAuthority
 from tests.support.hosts.setting_sources import format_process_sources, format_source
 
@@ -173,3 +174,12 @@ def test_the_address_for_all_addresses_is_never_a_way_to_a_member(
     client_url: str, peer_url: str, expected: tuple[str, ...]
 ) -> None:
     assert MemberListEntry("a", "db", (peer_url,), (client_url,), learner=False).dialable_client_urls == expected
+
+
+def test_a_process_that_ends_while_its_settings_are_read_does_not_end_the_script() -> None:
+    ends_meanwhile = 'readlink() { kill "$pid"; while [ -e "/proc/$pid" ]; do sleep 0.01; done; }\n'
+    with subprocess.Popen(["sleep", "60"]) as member:
+        script = f'{SOURCE_FUNCTIONS}pid={member.pid}\n{ends_meanwhile}print_process_sources "$pid"; echo continued'
+        with subprocess.Popen(["sh", "-euc", script], stdout=subprocess.PIPE) as shell:
+            member.wait()
+            assert shell.communicate()[0] == b"continued\n"

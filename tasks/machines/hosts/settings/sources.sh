@@ -4,10 +4,10 @@
 # Arguments: a key; a name. Prints them with the standard input.
 print_source() { printf '%s\t%s\t%s\n' "$1" "$(printf %s "$2" | base64 -w0)" "$(head -c 1048576 | base64 -w0)"; }
 
-# Argument: a process. Of its variables, only those of etcd leave the host.
+# Argument: a process, which may end at any moment, as in a crash loop. Of its variables, only those of etcd leave the host.
 print_process_sources() {
   [ -r "/proc/$1/environ" ] || return 0
-  print_source process_command "$(readlink "/proc/$1/cwd")" <"/proc/$1/cmdline"
+  print_source process_command "$(readlink "/proc/$1/cwd")" <"/proc/$1/cmdline" || return 0
   printf 'process_variables\t%s\n' "$(grep -zE '^(ETCD_|GOMAXPROCS=)' "/proc/$1/environ" | base64 -w0)"
 } 2>/dev/null
 
