@@ -552,7 +552,7 @@ def test_a_lost_quorum_is_reported_while_another_run_holds_the_lock(site: ServeS
             assert holder.stdout
             assert holder.stdout.readline() == b"locked\n"
             os.kill(etcd, signal.SIGSTOP)
-            wait_until("the outage is told", lambda: list_outages("open"), 300)
+            wait_until("the outage is told", lambda: bool(list_outages("open")), 300)
         finally:
             os.kill(etcd, signal.SIGCONT)
             holder.kill()
