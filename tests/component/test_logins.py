@@ -1,7 +1,9 @@
 """Whatever etcdctl reaches can be backed up: over http, TLS and mutual TLS, with and without a password."""
 
 import os
+import signal
 import subprocess
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -215,6 +217,9 @@ def test_a_continuous_backup_outlasts_its_tokens_and_a_restart(minor: str, open_
     try:
         write_and_wait("/first")
         etcd_log = shell.etcd.root / "etcd.log"
+        run.send_signal(signal.SIGSTOP)  # each request renews a token
+        time.sleep(4)
+        run.send_signal(signal.SIGCONT)
         wait_until("a token has expired", lambda: "invalid auth token" in etcd_log.read_text(), 60)
         write_and_wait("/after-the-expiry")
         assert "warning" not in (shell.directory / "log").read_text()
