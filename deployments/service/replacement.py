@@ -1,7 +1,7 @@
 """What a machine needs to take the place of a lost one: the current cluster file, the CA, and a trusted signing key.
 
-The operator's cluster file says whose signatures count. The file in the newest backup is only a proposal: somebody who
-has left may have signed it (design.md#current-file).
+The operator's cluster file lists the trusted signing keys. The file in the newest backup is only a proposal: somebody
+who has left may have signed it (design.md#current-file).
 """
 
 from collections.abc import Iterator
@@ -128,11 +128,9 @@ def plan_trusted_key(handover: Handover, machine: str) -> None:
         return
     public_key = _find_public_key(handover)
     if not public_key:
-        public_key, file, pem = Keyring.generate_signing_key(handover.service_state_dir)
-        step = ServiceStep(
-            f"create the service's signing key, {file}", lambda: get_service_account().write_file(file, pem)
-        )
-        handover.preparations.append(step)
+        key = Keyring.generate_signing_key(handover.service_state_dir)
+        public_key, summary = key.public_key, f"create the service's signing key, {key.file}"
+        handover.preparations.append(ServiceStep(summary, lambda: get_service_account().write_file(key.file, key.pem)))
     if public_key not in signing.trusted_keys:
         text = handover.source.append_item(_TRUSTED_KEYS, public_key, machine)
         handover.use_text(text, parse_cluster(text.encode(), handover.file, handover.source.context.environ).cluster)

@@ -259,7 +259,7 @@ def test_a_machine_is_lost_if_it_is_silent_but_not_if_it_refuses(monkeypatch: py
     monkeypatch.setattr(other_machines, "_CONNECT_SECONDS", 0.5)
     assert [explain_loss(address, f"SHA256:{43 * 'a'}") for address in ("127.0.0.1", "")] == ["", ""]
     with socket.create_server(("127.0.0.1", port), backlog=0), socket.create_connection(("127.0.0.1", port)):
-        assert "nothing responds" in explain_loss("127.0.0.1", ""), "the kernel drops what does not fit into the queue"
+        assert "nothing responds" in explain_loss("127.0.0.1", ""), "the backlog is full, so it times out"
 
 
 def test_a_lost_machines_keys_are_remembered_only_while_a_host_is_down() -> None:

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterable
 from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import NamedTuple
 
 lazy from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
@@ -29,12 +29,13 @@ lazy from tasks.data.snapshots.format import signing
 lazy from tasks.machines.pki.certificates import private_key_to_pem
 
 
-class NewSigningKey(NamedTuple):
+@dataclass(frozen=True)
+class NewSigningKey:
     """A public key, and the path and content of the file with its private key."""
 
     public_key: str
     file: Path
-    pem: bytes
+    pem: bytes = field(repr=False)
 
 
 class Keyring:

@@ -157,7 +157,7 @@ def _omit_ended_access(
     read_previous: Callable[[], StoredUsers | None],
     kept_admins: set[str],
 ) -> RestoredUsers:
-    """Without ``clients``, the users that it once had get only the roles that they still had, and the last password."""
+    """Without ``clients``, the users that etcd-flows has created keep only their newest roles and password."""
     setup = stored.setup
     names = {name for name, roles in setup.users.items() if any(role.startswith(ROLE_PREFIX) for role in roles)}
     names = (names - declare_users(restored.cluster, state.facts).keys()) | (kept_admins & setup.users.keys())
