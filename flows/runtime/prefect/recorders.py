@@ -2,6 +2,9 @@
 
 A schedule starts a run each hour, and each run that ends without another having taken over gets a successor from an
 automation. Nobody has to find out whether an earlier run is alive: the newest one takes over. See design.md#recorders.
+
+Prefect drops an automation's timers when it is updated, so ``serve`` and ``deploy`` also start a recorder for each
+cluster that has none.
 """
 
 import threading

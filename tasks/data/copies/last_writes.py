@@ -8,6 +8,9 @@ lost: then it has all writes since a backup. Of such logs, the longest is applie
 * another copy of that cluster has a later committed revision or entry, as if the member was cut off;
 * another log has other entries there, so that at most one of the two was committed;
 * the log has a gap.
+
+No hash confirms that a log continues a backup. If a cluster was reset with its old ids, and has reached the same index
+in the same term, the log of one history is applied to the backup of the other.
 """
 
 from collections.abc import Iterable

@@ -1,5 +1,10 @@
 """Whether raft has the members of the member list. With etcd 3.6, it can keep a removed one (design.md#voters).
 
+If 3.6.17 replays a log in which the cluster had a lower version, it writes a raft snapshot with the wrong members.
+After its next start, raft lacks the later changes of members, although the member list has them. The version is lower
+right after a bootstrap, and before an upgrade from 3.5. 3.7.4 takes the voters from the member list at each start
+(``buildConfStateFromV3store``).
+
 Only the leader reports its raft, in ``/debug/vars``, and without saying who is a learner.
 """
 

@@ -81,7 +81,7 @@ _FEATURES: dict[str, VersionRange] = {
 }
 
 _UPGRADE_RESTRICTIONS: tuple[tuple[VersionRange, str], ...] = (
-    (
+    (  # otherwise, members that were removed long ago reappear in 3.6
         VersionRange((3, 5, 0), (3, 5, 32)),
         "an upgrade to 3.6 has to pass through 3.5.32 or newer (etcd.io/docs/v3.6/upgrades/upgrade_3_6)",
     ),

@@ -42,6 +42,8 @@ class CheckV2Store(PlainAction):
 def rewrite_voters_script(etcdctl: str, members: Iterable[MemberListEntry]) -> str:
     """A script that lets etcd 3.5 write each voting member to where 3.6 reads it (design.md#upgrade-path).
 
+    3.5.1 to 3.5.19 record the promotion of a learner only where 3.6 does not look.
+
     Args:
         etcdctl: The command line of etcdctl, up to its subcommand.
     """

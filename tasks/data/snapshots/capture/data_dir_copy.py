@@ -1,7 +1,7 @@
 """Copy the data directory of a member that can no longer be started: its database and its write-ahead log.
 
 The copy is in a private directory on the worker, so the host needs no disk space for it. The log is replayed there
-(:mod:`tasks.data.snapshots.replay`), and the resulting database is stored as a snapshot (design.md#log-replay).
+(:mod:`tasks.data.snapshots.replay`), and the resulting database is stored as a snapshot.
 """
 
 import contextlib

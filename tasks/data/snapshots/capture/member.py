@@ -1,8 +1,9 @@
 """Read a snapshot from a member, and collect the facts about it.
 
-The stream contains no revision (design.md#revision-bounds). The revision that the member reports before the stream is
-the lower bound of the snapshot's; the one that it reports after the first bytes is the upper bound, since the snapshot
-is taken before them. So the range covers only a round trip, however long the stream takes.
+The stream contains no revision. The revision that the member reports before the stream is the lower bound of the
+snapshot's; the one that it reports after the first bytes is the upper bound, since the snapshot is taken before them.
+So the range covers only a round trip, however long the stream takes. The exact revision, the number of keys and the
+hash come from opening the file, in a verification or a drill.
 """
 
 import contextlib

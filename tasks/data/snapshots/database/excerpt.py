@@ -2,7 +2,8 @@
 
 ``etcdutl snapshot restore`` copies a database, syncs it, and reads it several times, only to change its members and to
 add one record. It makes the same changes to an excerpt at once. They are then carried over as a patch of a few pages,
-which a host can apply to its own copy of the database (design.md#excerpt).
+which a host can apply to its own copy of the database. On a whole database, etcdutl would take most of the transfer's
+time again, and the space for a second copy.
 """
 
 import tempfile

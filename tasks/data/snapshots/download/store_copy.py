@@ -193,7 +193,7 @@ def copy_signed_objects(
 
     Objects that no trusted key signed are skipped.
 
-    Names are unique (design.md#unique-names), so an object with the same name has the same content.
+    Names are unique, so an object with the same name has the same content.
     """
     copied = 0
     for _ in range(2):  # continuous-backup may pack some at the same time

@@ -1,9 +1,12 @@
-"""Let etcd apply entries of a member's log to a copy of its database, or to an empty one (design.md#log-replay).
+"""Let etcd apply entries of a member's log to a copy of its database, or to an empty one.
 
 etcd is not started on the member's own files: it refuses them if the database is older than the newest raft snapshot,
 or if any part of the log is damaged, however old. It gets a new log with only the selected requests, in a cluster of
 members that don't exist. So it never has a leader: it contacts no real member, serves no client, and lets no lease
 expire. Users, permissions and alarms stay in force, so it rejects the same requests as the member did.
+``--force-new-cluster`` would fail for a learner or a removed member, and let leases expire.
+
+A log is never replayed onto damaged data. Restores and ``salvage`` share this code.
 """
 
 import json

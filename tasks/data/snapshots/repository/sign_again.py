@@ -4,6 +4,9 @@ Only signatures change, so the age key is not needed. A manifest or a mark is re
 write. The name of a segment contains its signer: it is stored under a new name, and the previous object is removed
 after all were signed, and the new one was read back. While both keys are trusted, every state in between is valid, and
 another run does what is left. See design.md#any-machine.
+
+This is the only change of a signed object. So in a versioned bucket, the original is the first version with a trusted
+signature.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

@@ -278,7 +278,8 @@ class SnapshotStore:
 
         Args:
             only_new: Raise :class:`tasks.errors.StoreConflict` if the key exists. This is not a lock: of two writers at
-                the same time the last one may win, so names must be unique (design.md#unique-names).
+                the same time the last one may win, and some S3 servers ignore ``If-None-Match``. So names have a
+                random part.
         """
         if only_new and self._is_known_to_exist(key):
             raise StoreConflict(f"store {self.name}: {key} exists already", state="the existing object is unchanged")

@@ -73,7 +73,7 @@ def make_s3_client(settings: S3Settings, credentials: dict[str, str]) -> Any:
         max_pool_connections=_MAX_CONNECTIONS,
         tcp_keepalive=True,
         retries={"mode": "standard", "total_max_attempts": 1},  # see .retries
-        # See design.md#s3-requests, and _replace_checksums_by_md5.
+        # Some servers require Content-MD5, and some reject x-amz-checksum-* (boto/s3transfer#327).
         request_checksum_calculation="when_required",
         response_checksum_validation="when_required",
         # With TLS a checksum of the payload is enough; without TLS the payload has to be signed.

@@ -123,8 +123,7 @@ def manifest_at_revision(manifest: Manifest, revision: int) -> Manifest:
 def describe_manifest_mismatch(manifest: Manifest, inspection: SnapshotInspection) -> str:
     """Describe how a database differs from its manifest; empty if they match.
 
-    Hashes are compared only if revision and compact revision are equal: otherwise a difference means nothing
-    (design.md#revision-bounds).
+    Hashes are compared only if revision and compact revision are equal: otherwise a difference means nothing.
     """
     if (
         manifest.kind not in IMPORTED_KINDS
