@@ -5,6 +5,14 @@ a set of lines ``GENERATION:DIGEST:NAME``. The value with the highest generation
 an earlier one. So the histories of several places are merged by joining their lines, and no clock is involved.
 
 A history has only digests. It can make a run keep, omit or warn, but it can't supply a value (design.md#current-file).
+
+The comparison has limits:
+
+* An old value looks like an edit if no backup or bootstrap has used it since 0.3.0.
+* A copy that was never used counts as outdated if it changes a retention rule that another copy has changed.
+* Files with the same name in two directories count as one copy if the first one is gone, if one is the service's, or if
+  the variable ``CI`` is ``true``.
+* A worker that can't read its store records only its age keys there.
 """
 
 import re

@@ -1,7 +1,8 @@
 """Whether a message was sent: it waits in a queue until its receiver has accepted it (design.md#notifications).
 
 Each receiver gets its messages in order, and waits for no other receiver. A process that is killed between the
-receiver's answer and the removal leaves a message that is sent twice; none is lost.
+receiver's answer and the removal leaves a message that is sent twice; none is lost. While Prefect's server is down,
+a command's result can overtake a message that waits there.
 """
 
 import uuid
