@@ -181,7 +181,7 @@ def _events_page() -> str:
         (DOCS / "events.md").read_text().partition(MARK)[0].rstrip(),
         MARK,
         "## The events",
-        as_markdown_rows(("event", "when", "payload"), rows),
+        as_markdown_rows(("event", "when", "payload"), _state_last_column_once(rows)),
         "## The incidents",
         as_markdown_rows(("fault", "first message", "last message"), incidents),
         f"## The automations\n\nTheir names start with `{OURS.strip()}`. There is one `backup missed` for each cluster "
@@ -191,13 +191,20 @@ def _events_page() -> str:
         as_markdown_rows(
             ("automation", "reacts to", "message"),
             [
-                *told_of,
+                *_state_last_column_once(told_of),
                 ("backup missed", "no `etcd-flows.snapshot.completed` in time", "No etcd backup of ..."),
                 ("no worker", "no `prefect.work-pool.ready` in time", "No worker of etcd-flows is running"),
             ],
         ),
     ]
     return "\n\n".join(parts) + "\n"
+
+
+def _state_last_column_once(rows: Iterable[tuple[str, ...]]) -> Iterator[tuple[str, ...]]:
+    previous = ""
+    for *cells, last in rows:
+        yield (*cells, "as above" if last and last == previous else last)
+        previous = last
 
 
 def _diagnoses_page() -> str:
@@ -227,7 +234,8 @@ def _index() -> str:
     rows = [(f"[{declaration.flow.name}]({declaration.flow.name}.md)", _summary(declaration)) for declaration in FLOWS]
     head = (
         "# The flows\n\nEach flow is a command and a deployment. You can start it from the command line, from a form "
-        "in Prefect's UI, through the API, or with `etcd-flows trigger FLOW CLUSTER -p PARAMETER=VALUE`.\n\n"
+        "in Prefect's UI, through the API, or with `etcd-flows trigger FLOW CLUSTER -p PARAMETER=VALUE`. Unless its "
+        "page says otherwise, a flow is refused while another run [locks](../glossary.md#lock) the hosts.\n\n"
     )
     return f"{head}{as_markdown_rows(('flow', 'does'), rows)}\n"
 
@@ -258,15 +266,11 @@ def _usage(declaration: type[FlowOptions]) -> Iterator[str]:
         yield f"**This flow is [experimental](../limits.md#stable-and-experimental-commands).** {reason}"
     yield "## Use"
     yield f"```console\n$ {context.command_path} {' '.join(command.collect_usage_pieces(context))}\n```"
-    yield _join_lines(command.help or "")
+    yield _join_lines((command.help or "").partition("\n\n")[2])  # the introduction says what the summary does
     name = declaration.flow.name
-    deployment = f"[deployment](../glossary.md#deployment) `{deployment_name(name, 'prod-a')}`"
-    if declaration.flow.deployment == "per cluster":
-        sentences = [f"In Prefect, the cluster prod-a has the {deployment}; each cluster has its own."]
-    else:
-        sentences = [f"In Prefect, all clusters share the {deployment}; the parameter `cluster` selects one."]
-    if cron := declaration.flow.schedule(_example()):
-        sentences.append(f"It also runs on [a schedule](../automation.md#change-the-schedule), such as `{cron}`.")
+    sentences = [f"Its [deployment](../automation.md#deployments) is `{deployment_name(name, 'prod-a')}`."]
+    if declaration.flow.schedule(_example()):
+        sentences.append("It can run on [a schedule](../automation.md#change-the-schedule).")
     if daily_parameters := declaration.flow.daily_parameters:
         sentences.append(f"A second schedule runs it once a day with `{'`, `'.join(daily_parameters)}`.")
     if name in UNLOCKED:
@@ -275,8 +279,6 @@ def _usage(declaration: type[FlowOptions]) -> Iterator[str]:
         sentences.append("A second run on the same machine is refused.")
     elif declaration.flow.always_running:
         sentences.append("A second run is harmless; if the schedule has started it, the first one ends.")
-    else:
-        sentences.append("It is refused while another run [locks](../glossary.md#lock) the hosts to change them.")
     yield " ".join(sentences)
 
 
