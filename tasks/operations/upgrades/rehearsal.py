@@ -6,8 +6,8 @@ only a loopback device with these addresses: nothing leaves it, so they never re
 come from a CA that exists only for the rehearsal.
 
 The members keep serving while they are copied, so the copies differ. The leader is copied last: as long as it stays the
-leader, its log has all entries that any copy has. It starts first, with just enough others for a quorum: one copy may have
-a commit that the others lack.
+leader, its log has all entries that any copy has. It starts first, with just enough others for a quorum: one copy may
+have a commit that the others lack.
 
 Where that is impossible, a snapshot is upgraded through the same versions, as a single member on this machine.
 """
