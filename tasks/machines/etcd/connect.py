@@ -22,8 +22,17 @@ from pathlib import Path
 from typing import Literal, NamedTuple
 
 from tasks.base.config.cluster import Cluster, Host, MemberEndpoint
+from tasks.base.host_names import format_host_names
 from tasks.base.messages import Command, Message, Wording
-from tasks.errors import CommandFailed, EtcdFlowsError, HostUnreachable, InputError, PkiError, SnapshotError
+from tasks.errors import (
+    CommandFailed,
+    EtcdFlowsError,
+    HostUnreachable,
+    InputError,
+    PkiError,
+    SnapshotError,
+    describe_host_errors,
+)
 from tasks.machines.etcd.connection import REQUEST_TIMEOUT_SECONDS, MemberConnection
 from tasks.machines.etcd.errors import check_login_accepted, is_auth_error
 from tasks.machines.etcd.etcdctl import EtcdctlConnection, find_own_member_facts, read_member_facts
@@ -310,16 +319,20 @@ def _explain_ssh(direct: ReachableMembers) -> Wording:
 def _no_member_error(cluster: Cluster, direct: ReachableMembers, over_ssh: ReachableMembers) -> SnapshotError:
     # Each way has remedies of its own, most of which would mislead: check-cluster looks at all of them.
     remedy = Message(Command("check-cluster").in_backticks, " shows the next command")
-    causes = []
-    for name in over_ssh.member_errors if cluster.hosts else direct.member_errors:
-        if error := direct.member_errors.get(name):
-            causes.append(SnapshotError(name).caused_by(error))
-        if error := over_ssh.member_errors.get(name):
-            causes.append(SnapshotError(f"{name} over SSH").caused_by(error))
+    causes = [*_merge_member_errors(direct.member_errors), *_merge_member_errors(over_ssh.member_errors, " over SSH")]
     for status in direct.statuses or over_ssh.statuses:
         causes.append(SnapshotError(f"{status.name}: a learner, which may lack data", remedy=remedy))
     title = f"no member of {cluster.name} can be read"
     return SnapshotError(title, state="nothing was changed", remedy=remedy).caused_by(*causes)
+
+
+def _merge_member_errors(errors: Mapping[str, EtcdFlowsError], way: str = "") -> Iterator[SnapshotError]:
+    """Yield one error for each different reason, which names the members that have it."""
+    names_by_reason = dict[Wording, list[str]]()
+    for name, reason in describe_host_errors(errors).items():
+        names_by_reason.setdefault(reason, []).append(name)
+    for reason, names in names_by_reason.items():
+        yield SnapshotError(Message(f"{format_host_names(names)}{way}: ", reason))
 
 
 def _check_operator_certificate_exists(cluster: Cluster, endpoint: MemberEndpoint) -> None:

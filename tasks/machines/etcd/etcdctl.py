@@ -247,10 +247,13 @@ class EtcdctlConnection(MemberConnection):
             reasons = dict.fromkeys(last_error_line(line) for line in response.splitlines() if line.strip())
             remedy = "correct what is reported about etcdctl; etcd needs no restart"
             return EtcdctlUnusable(f"etcdctl can't be run: {'; '.join(reasons)}", host=host.name, remedy=remedy)
-        message = f"{what} on {host.client_url} failed: {last_error_line(response)}"
+        reason = last_error_line(response)
+        message = f"{what} on {host.client_url} failed: {reason}"
         remedy = f"{describe_log_location(host)} show the reason"
         error_class = QuorumMissing if what == _MEMBER_LIST_REQUEST else CommandFailed
-        return error_from_refusal(message, response, host.name) or error_class(message, host=host.name, remedy=remedy)
+        error = error_class(message, host=host.name, remedy=remedy)
+        error.reason = reason.replace(f" {host.client_url}", "")
+        return error_from_refusal(message, response, host.name) or error
 
     def _parse_field(self, text: str, name: str) -> int:
         """Read a number from the output of ``-w fields``."""

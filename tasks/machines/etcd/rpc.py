@@ -172,7 +172,8 @@ def error_from_grpc_status(
     what: str, endpoint: str, host: str | None, timeout: float, code: Any, details: str
 ) -> EtcdFlowsError:
     """The error for a gRPC status (grpc.io/docs/guides/status-codes, etcd's rpctypes)."""
-    message = f"{what} on {endpoint} failed: {defuse_foreign_text(details)}"
+    reason = defuse_foreign_text(_CONNECTION_PREAMBLE.sub("", details))
+    message = f"{what} on {endpoint} failed: {reason}"
     if refusal := error_from_refusal(message, details, host):
         return refusal
     cause = _remove_addresses(details, endpoint).lower()
@@ -182,13 +183,15 @@ def error_from_grpc_status(
     check_command = Command("check-cluster")
     if unavailable and (tls_failure := _explain_tls_failure(cause)):
         error_type, remedy = tls_failure.error_type, tls_failure.remedy
-        message = f"{what} on {endpoint} failed: {tls_failure.cause} ({defuse_foreign_text(details)})"
+        reason = f"{tls_failure.cause} ({reason})"
+        message = f"{what} on {endpoint} failed: {reason}"
     elif unavailable and "etcdserver" in cause:
         error_type, remedy = TransientHostError, Message("wait for a leader; if none is elected, run: ", check_command)
     elif unavailable:
         error_type, remedy = HostUnreachable, "check that etcd is running there and that no firewall blocks the port"
     elif code in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED, grpc.StatusCode.ABORTED):
-        message = f"{what} on {endpoint} timed out after {timeout:g} s"
+        reason = f"timed out after {timeout:g} s"
+        message = f"{what} on {endpoint} {reason}"
         error_type, remedy = (
             TransientHostError,
             Message("the member has no leader, or is too slow; run: ", check_command),
@@ -197,7 +200,15 @@ def error_from_grpc_status(
         error_type, remedy = AccessDenied, "use a client certificate with that permission"
     else:
         remedy = "see the log of etcd on that host"
-    return error_type(message, host=host, remedy=remedy)
+    error = error_type(message, host=host, remedy=remedy)
+    error.reason = reason
+    return error
+
+
+#: What gRPC puts in front of the cause of a failed connection.
+_CONNECTION_PREAMBLE = re.compile(
+    r"^failed to connect to all addresses; last error: \w+: ((ipv[46]|unix):\S+ )?(Failed to connect to remote host: )?"
+)
 
 
 class _TlsFailure(NamedTuple):

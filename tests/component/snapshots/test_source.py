@@ -2,6 +2,7 @@
 
 import hashlib
 import os
+import re
 import signal
 import threading
 from collections.abc import Callable
@@ -132,6 +133,13 @@ def test_finding_sources_fails_if_no_member_responds(make_members: Make) -> None
     ) as excinfo:
         find_reachable_members(member.cluster_with_certificate)
     assert "check-cluster" in str(excinfo.value.remedy)
+
+
+def test_members_that_are_down_share_one_short_reason(make_members: Make) -> None:
+    with pytest.raises(SnapshotError) as excinfo:
+        find_reachable_members(make_members(members=3)[0].cluster_with_certificate)
+    pattern = r"no member of prod-a can be read: m1..3: .{0,20}Connection refused.{0,10}; m1..3 over SSH: .{1,80}"
+    assert re.fullmatch(pattern, str(excinfo.value.message)), excinfo.value.message
 
 
 def test_a_silent_member_is_given_up_on_request_after_a_serving_majority(make_members: Make) -> None:
