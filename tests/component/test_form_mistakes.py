@@ -3,6 +3,7 @@
 import itertools
 import re
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from importlib import import_module
 from typing import Any, get_args, get_origin
 
@@ -10,9 +11,9 @@ import pytest
 
 from flows.declarations import FLOWS
 from flows.declarations.backups import DisasterRestore, RestoreDrill, RestoreKeys, VerifySnapshots
-from flows.declarations.clusters import BootstrapCluster
+from flows.declarations.clusters import BootstrapCluster, RemoveMember
 from flows.declarations.deployments import DEFAULT_WORK_POOL
-from flows.declarations.options import FlowOption, FlowOptions
+from flows.declarations.options import FlowOption, FlowOptions, format_field_title
 from flows.runtime.cluster_flow import get_direct_flow
 from flows.runtime.prefect.advice import DeployedCluster
 from flows.runtime.prefect.flow import format_flow_run_name
@@ -30,6 +31,9 @@ FREE_TEXTS = ("reason", "requested_by", "confirm")
 #: A typo, and what is left of a careless paste.
 WRONG_TEXTS = ("lastest", "before {yesterday} 100% ü/..", "two\nlines")
 
+#: A flow, and the values in its fields.
+Form = tuple[type[FlowOptions], dict[str, Any]]
+
 
 class FormRun(RecordingRun):
     """A run that a person has started from a form."""
@@ -43,6 +47,7 @@ def site() -> Iterator[DemoSite]:
         created_site.run("snapshot-backup", CLUSTER)
         for name in ("ETCD_FLOWS_CLUSTERS", "XDG_STATE_HOME"):
             patch.setenv(name, created_site.environ[name])
+        patch.chdir(created_site.directory)  # a wrong text may be a relative path, which a flow creates
         yield created_site
 
 
@@ -126,6 +131,52 @@ def test_a_wrong_scratch_directory_is_bad_input(declaration: type[FlowOptions]) 
     with FormRun() as run, pytest.raises(InputError, match="no directory can be created in /dev/null/scratch"):
         run_form(declaration, values | {"scratch": "/dev/null/scratch"})
     assert run.events == []
+
+
+def type_advice(advice: str, declaration: type[FlowOptions], values: dict[str, Any]) -> Form:
+    """Fill in the form that the first suggestion in a text names, with nothing but what the text says."""
+    if named := re.search(r"deployment ([\w-]+)/\S+ with ([^`]+)", advice):
+        declaration, values, advice = next(flow for flow in FLOWS if flow.flow.name == named[1]), {}, named[2]
+    options = {format_field_title(option.name): option for option in declaration.options()}
+    titles = "|".join(options)
+    typed = re.findall(rf'({titles}): ("[^"]+"|[^\s,;]+)', advice) or re.findall(rf""""({titles})" \(('')""", advice)
+    if not (named or typed):  # another value for the field that was filled in last
+        suggestion = re.search(r"(?:write|use|specify) ('[^']+'|latest|\d{8}T[\w-]+)", advice)
+        assert suggestion, f"there is nothing to type: {advice}"
+        typed = [(format_field_title([*values][-1]), suggestion[1])]
+    return declaration, values | {options[title].name: make_value(options[title], text) for title, text in typed}
+
+
+@pytest.mark.usefixtures("site")
+@pytest.mark.parametrize(
+    ("declaration", "values"),
+    [
+        (BootstrapCluster, {"from_snapshot": "latest"}),
+        (RemoveMember, {"member": "etcd-01", "plan_only": True}),
+        (DisasterRestore, {"plan_only": True}),
+        (RestoreKeys, {"plan_only": True, "prefixes": ["/"]}),
+        (RestoreKeys, {"plan_only": True, "snapshot": "latest"}),
+        (VerifySnapshots, {"snapshots": ["lastest"]}),
+        (RestoreDrill, {"snapshot": "NOW"}),
+    ],
+)
+def test_advice_that_is_typed_as_it_stands_leads_to_a_run_that_succeeds(
+    declaration: type[FlowOptions], values: dict[str, Any]
+) -> None:
+    now, followed = f"{datetime.now(UTC):%F %T}", list[str]()
+    values = {name: now if value == "NOW" else value for name, value in values.items()}
+    while True:
+        try:
+            with FormRun():
+                run_form(declaration, values)
+            break
+        except (InputError, Refused) as error:
+            deployed = DeployedCluster(CLUSTER, DEFAULT_WORK_POOL, declaration.flow.name)
+            advice = deployed.format_message(error.remedy or "")
+        assert advice not in followed, f"the advice goes round in a circle: {followed}"
+        followed.append(advice)
+        declaration, values = type_advice(advice, declaration, values)
+    assert followed
 
 
 def test_the_advice_for_all_keys_restores_them_when_it_is_typed_as_it_stands(site: DemoSite) -> None:
