@@ -28,7 +28,7 @@ WIDE_WINDOW: ViewportSize = {"width": 1920, "height": 760}
 TALL_WINDOW: ViewportSize = {"width": 1300, "height": 860}
 #: As wide as a README, and high enough for the graph to draw its labels in full size.
 README_WINDOW: ViewportSize = {"width": 800, "height": 760}
-#: In this window, the approval's required fields have to be visible without scrolling.
+#: In this window, the approval's fields have to be visible without scrolling.
 LAPTOP_WINDOW: ViewportSize = {"width": 1440, "height": 900}
 
 

@@ -18,6 +18,7 @@ from prefect.events.schemas.events import ResourceSpecification
 from flows.declarations import FLOWS
 from flows.declarations.backups import ContinuousBackup, RestoreDrill, SnapshotBackup, VerifySnapshots
 from flows.declarations.clusters import CheckCluster
+from flows.declarations.deployments import NOT_APPROVED_PREFIX
 from flows.declarations.options import DEPLOYMENT_TAG
 from flows.runtime.prefect.audiences import AUTOMATION_PREFIX
 from flows.runtime.prefect.crashes import (
@@ -29,7 +30,7 @@ from flows.runtime.prefect.crashes import (
 )
 from flows.runtime.prefect.recorders import FIRST_RECORDER_TAG, RECORDER_SILENCE, SUPERSEDED_STATE
 from flows.runtime.prefect.schedules import SKIPPED_STATE
-from flows.runtime.prefect.suspend import NOT_APPROVED_PREFIX, REJECTED_STATE
+from flows.runtime.prefect.suspend import REJECTED_STATE
 from tasks.base.config.backup_age import max_backup_age_for_cron
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import NO_CLUSTER, Command

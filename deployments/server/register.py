@@ -19,7 +19,6 @@ from prefect.workers.process import ProcessWorker
 
 from deployments.server.registered import RegisteredDeployment, read_registered_deployments
 from deployments.server.specs import (
-    FILE_SCHEDULES_KEY,
     GIT_CLONE_STEP,
     QUEUE_CONCURRENCY_LIMITS,
     SCHEDULED_QUEUE,
@@ -32,7 +31,7 @@ from deployments.server.specs import (
     diff_registrations,
 )
 from flows.declarations import FLOWS_BY_NAME
-from flows.declarations.deployments import DEFAULT_WORK_POOL
+from flows.declarations.deployments import DEFAULT_WORK_POOL, FILE_SCHEDULES_KEY
 from flows.declarations.options import DEPLOYMENT_TAG, SHARED_DEPLOYMENT_TAG
 from flows.runtime.prefect.links import OVERVIEW_PAGE_TITLE, format_artifact_link
 from flows.runtime.prefect.overview import update_overview_page

@@ -7,7 +7,7 @@ from functools import cached_property
 from typing import Any, Literal, NamedTuple
 
 from flows.declarations import FLOWS_BY_NAME
-from flows.declarations.deployments import deployment_name
+from flows.declarations.deployments import FILE_SCHEDULES_KEY, deployment_name
 from flows.declarations.options import DEPLOYMENT_TAG, SHARED_DEPLOYMENT_TAG, FlowInfo, format_field_title
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.schedule import derive_daily_cron
@@ -207,9 +207,6 @@ FIRST_FORM_FIELDS = ("cluster", "plan_only")
 #: Key in the schema of a shared deployment with the entry of each cluster, so that one cluster can be registered or
 #: removed without the files of the others. JSON Schema ignores keys that it does not know.
 CLUSTERS_KEY = "x-clusters"
-#: Key in the schema with the schedules as the cluster files had them, by slug. A schedule that differs
-#: from this was edited in the UI.
-FILE_SCHEDULES_KEY = "x-file-schedules"
 
 
 def build_parameter_schema(schema: Mapping[str, Any], deployment: DeploymentSpec) -> dict[str, Any]:

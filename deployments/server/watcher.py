@@ -2,7 +2,7 @@
 
 One process asks each member of each cluster for its status. A run of a flow would cost seconds of CPU time for that.
 The check finds the cause, opens or resolves the incident, and prepares a repair. The watcher also sends the
-messages that wait for their receivers.
+messages that wait for their receivers, and keeps the UI's pages current after what people do there.
 """
 
 import logging
@@ -31,7 +31,8 @@ from flows.declarations.clusters import CheckCluster
 from flows.runtime.load import load_cluster_with_keys
 from flows.runtime.prefect.incidents import close_ended_approvals, read_incidents
 from flows.runtime.prefect.message_queue import deliver_shared_messages, list_filled_queues, take_local_messages
-from flows.runtime.prefect.pauses import read_pause_end
+from flows.runtime.prefect.overview import refresh_overview_page
+from flows.runtime.prefect.pauses import label_upcoming_runs, pause_variable_name, read_pause_end, read_pause_ends
 from flows.runtime.prefect.recorders import FAULT_SINCE_LABEL, SERVICE_TAG
 from flows.runtime.prefect.server_messages import queue_server_messages
 from flows.runtime.service_variables import load_service_variables
@@ -173,6 +174,15 @@ class Watcher:
         for deployment, cluster in watched:
             if deployment.cluster_name in self._states:
                 self._start_check_if_due(deployment, cluster, [i for i in incidents if i.cluster == cluster.name])
+        self._follow_changes_in_ui(loaded)
+
+    def _follow_changes_in_ui(self, loaded: Iterable[tuple[RegisteredDeployment, Cluster]]) -> None:
+        """None of our code runs when somebody switches a schedule, or rejects a plan."""
+        pause_ends = read_pause_ends(self.client)
+        for deployment, cluster in loaded:
+            if end := pause_ends.get(pause_variable_name(cluster.name)):
+                label_upcoming_runs(self.client, deployment.cluster_name, end)
+        refresh_overview_page(self.client)
 
     def _start_deliveries(self, sources: Mapping[str, Cluster | str]) -> None:
         """An error of one is ignored: its messages stay, and the next round tries again.

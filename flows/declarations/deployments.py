@@ -10,6 +10,12 @@ from flows.declarations import FLOWS_BY_NAME
 DEFAULT_WORK_POOL = "etcd-flows"
 #: Sorts after the names of clusters. Punctuation would not: most collations of PostgreSQL put it first, or ignore it.
 RARE_FLOW_PREFIX = "zz."
+#: Key in a deployment's schema with the schedules as the cluster files had them, by slug. A schedule that differs
+#: from this was edited in the UI.
+FILE_SCHEDULES_KEY = "x-file-schedules"
+#: Start of a run's name from the time that it waits for approval until it runs again, when Prefect names it anew. If it
+#: is cancelled with such a name, it was rejected. A tag would not do: events have tags that were cached for minutes.
+NOT_APPROVED_PREFIX = "not approved: "
 
 
 def deployment_name(flow: str, cluster_name: str, pool: str = DEFAULT_WORK_POOL) -> str:

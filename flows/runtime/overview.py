@@ -8,8 +8,7 @@ from flows.runtime.overview_line import LinePart, LineSubject, OverviewWriter
 from tasks.base.config.cluster import Cluster
 from tasks.base.findings import Finding
 from tasks.base.messages import Command, Message, Wording
-from tasks.base.output.artifacts import format_artifact
-from tasks.base.output.blocks import Block, Notes
+from tasks.base.output.blocks import Notes
 from tasks.base.output.incidents import CheckResults
 from tasks.base.output.next_steps import render_steps
 from tasks.base.output.promises import Promise, summarize_promises
@@ -143,9 +142,7 @@ def _publish_part(
     run = current_run()
     if not (run.has_ui and isinstance(run, OverviewWriter)):
         return
-    blocks: list[Block] = [Notes([to_single_line(line) for line in attention])]
-    if advice:
-        blocks += render_steps(advice.steps, advice.alternatives, indent=0)
+    steps, alternatives = (advice.steps, advice.alternatives) if advice else ((), ())
     part = LinePart(
         cluster=cluster.name,
         file_name=cluster.source.stem if cluster.source else cluster.name,
@@ -153,9 +150,10 @@ def _publish_part(
         run=run.id,
         observed=observed,
         state=state,
-        attention=format_artifact(blocks).strip(),
+        commands=tuple((step.command.name, *step.command.words) for step in (*steps, *alternatives) if step.command),
         cells=dict(cells or {}),
         headline=run.format_message(advice.headline) if advice else "",
         promises=tuple((promise.name, promise.state) for promise in promises),
     )
-    run.publish_line(part)
+    notes = Notes([to_single_line(line) for line in attention])
+    run.publish_line(part, [notes], [*render_steps(steps, alternatives, indent=0)])

@@ -1,12 +1,14 @@
 """The line of one cluster on the overview page, which runs publish in parts."""
 
 from abc import ABC, abstractmethod
+from collections.abc import Sequence
 from datetime import datetime
 from typing import Literal
 from uuid import UUID
 
 from pydantic import BaseModel
 
+from tasks.base.output.blocks import Block
 from tasks.base.output.promises import PromiseName, PromiseState
 
 #: The subject of a part. A run that changes one publishes that part again when it ends.
@@ -24,8 +26,12 @@ class LinePart(BaseModel, frozen=True, defer_build=True):
     """When it began to read this."""
     state: str
     """The state in a few words."""
-    attention: str
-    """What needs attention, and what to do, in Markdown; may be empty."""
+    attention: str = ""
+    """What needs attention, in Markdown."""
+    steps: str = ""
+    """The steps of the advice, in Markdown."""
+    commands: tuple[tuple[str, ...], ...] = ()
+    """The name and the words of each command in these steps."""
     cells: dict[str, str]
     """Further texts, by heading."""
     headline: str = ""
@@ -42,8 +48,8 @@ class OverviewWriter(ABC):
     """A run that can reach the overview page."""
 
     @abstractmethod
-    def publish_line(self, part: LinePart) -> None:
-        """Replace a part of a cluster's line. Returns immediately."""
+    def publish_line(self, part: LinePart, attention: Sequence[Block], steps: Sequence[Block]) -> None:
+        """Replace a part of a cluster's line; the blocks become its fields of these names. Returns immediately."""
 
     @abstractmethod
     def read_line(self, cluster_name: str, subject: LineSubject) -> LinePart | None:

@@ -15,8 +15,9 @@ import pytest
 from prefect.events import Event
 
 from flows.declarations.backups import ContinuousBackup
+from flows.declarations.deployments import NOT_APPROVED_PREFIX
 from flows.declarations.options import DEPLOYMENT_TAG
-from flows.runtime.prefect.suspend import AWAITING_APPROVAL_STATE, NOT_APPROVED_PREFIX
+from flows.runtime.prefect.suspend import AWAITING_APPROVAL_STATE
 from tasks.base.output.events import INCIDENT_KINDS
 from tests.lab.system import wait_until
 from tests.support.etcd.loopback import CLI

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime, timedelta
 
 import pytest
+lazy from playwright.sync_api import expect
 
 from deployments.cli.commands.demo import DEMO_MEMBERS, kill_processes_under
 from tasks.base.local.user import describe_local_user
@@ -56,6 +57,17 @@ def read_signs(ui: PrefectUi) -> str:
     return "".join(row[name] for name in PROMISE_NAMES)
 
 
+def wait_for_overview(ui: PrefectUi, text: str) -> None:
+    """Reload the overview until the watcher has written this text."""
+
+    def is_shown() -> bool:
+        ui.page.wait_for_timeout(3000)
+        ui.open_overview()
+        return text in ui.text
+
+    wait_until(f"the overview shows {text!r}", is_shown, 90)
+
+
 def test_a_check_with_broken_promises_is_not_green(ui: PrefectUi, site: DemoSite) -> None:
     wait_until("the first check is published", lambda: site.count_runs("check-cluster", "FAILED", "COMPLETED") > 0, 240)
     assert read_signs(ui) == "✓✓✓✗✗", "there is no backup yet"
@@ -66,6 +78,8 @@ def test_a_check_with_broken_promises_is_not_green(ui: PrefectUi, site: DemoSite
     ui.see_in_log("All clusters:")
     ui.follow(site.overview_url)
     ui.see("Runs update this page")
+    ui.follow(re.compile(f"{BACKUP} with"))
+    ui.see("The cluster, by the name of its file.")
 
 
 def test_a_backup_updates_the_overview_and_its_report_leads_back_there(ui: PrefectUi, site: DemoSite) -> None:
@@ -99,22 +113,29 @@ def test_mistakes_in_forms_call_nobody_and_their_advice_can_be_pasted(ui: Prefec
 
 def test_a_rejected_restore_says_that_nothing_was_changed(ui: PrefectUi, site: DemoSite) -> None:
     assert start_run(ui, site, RESTORE, {"Snapshot": "latest"}) == "AwaitingApproval"
-    ui.see_in_log("This plan has changed nothing, and without approval it won't", "Cancel to reject it")
+    ui.see_in_log("This plan has changed nothing, and without approval it won't", "select Resume or Cancel")
+    ui.open_overview()
+    ui.see("Waiting for approval")
+    ui.follow(re.compile(f"^restore {CLUSTER}"))
+    assert ui.read_state() == "AwaitingApproval"
     ui.select_in_menu("Cancel")
     ui.page.get_by_role("button", name="Cancel Flow Run").click()
     assert wait_for_state(ui, site, "AwaitingApproval", "Cancelled") == "Rejected"
+    ui.see_in_log("No longer waiting for approval: the plan was rejected")
     ui.open_tab("Details")
     ui.see("it was not applied, and has changed nothing")
+    wait_for_overview(ui, "No cluster needs attention")
 
 
 def test_a_mistyped_name_is_refused_at_once_and_both_people_are_recorded(ui: PrefectUi, site: DemoSite) -> None:
     assert start_run(ui, site, RESTORE, {"Snapshot": "latest", "Requested by": "alice"}) == "AwaitingApproval"
     ui.select_in_menu("Resume")
-    ui.see("Requested by alice", "To reject the plan")
+    ui.see("Requested by alice", "To reject, close this dialog")
     dialog = ui.page.get_by_role("dialog")
     name, reason, approver = (
         dialog.get_by_label(title) for title in ("type the cluster's name", "Reason", "Who you are")
     )
+    expect(approver).to_be_in_viewport(ratio=1)
     name.fill("prod-b")
     reason.fill("a bad write")
     approver.fill("bob")
@@ -161,9 +182,41 @@ def test_a_pause_is_shown_on_the_overview_and_no_backup_is_promised_during_it(ui
     site.run("pause", CLUSTER, "--until", "7h")
     assert ui.read_overview()["state"].startswith("PAUSED")
     assert read_time_to_next_backup() > timedelta(hours=6.5)
+    ui.page.get_by_role("switch").last.click()
+    wait_for_overview(ui, f"The schedule of {BACKUP} is off")
+    ui.follow(BACKUP)
+    ui.page.get_by_role("switch").last.click()
+    wait_until("backups are scheduled", lambda: site.count_runs("snapshot-backup", "SCHEDULED") > 2, 120)
+    wait_until("the pause is shown again", lambda: read_time_to_next_backup() > timedelta(hours=6.5), 90)
     site.run("pause", CLUSTER, "--until", "now")
     assert ui.read_overview()["state"].startswith("healthy")
     assert read_time_to_next_backup() <= timedelta(hours=6)
+
+
+def test_the_advice_is_a_link_to_its_form_until_a_repair_waits(ui: PrefectUi, site: DemoSite) -> None:
+    site.run("pause", CLUSTER, "--until", "1h")  # so that the service starts no repair itself
+    kill_processes_under(site.directory / DEMO_MEMBERS[1])
+    for wal in list((site.directory / DEMO_MEMBERS[1]).rglob("member/wal")):
+        shutil.rmtree(wal.parent)
+    assert start_run(ui, site, f"{CLUSTER}-check-cluster", {}) == "Failed"
+    ui.open_overview()
+    ui.follow(re.compile("replace-member with"))
+    ui.submit_form({})
+    assert wait_for_state(ui, site) == "AwaitingApproval", "the link confirms nothing"
+    ui.open_overview()
+    ui.see("Waiting for approval")
+    assert "replace-member with" not in ui.text
+    ui.follow(f"replace {DEMO_MEMBERS[1]} of {CLUSTER}")
+    assert ui.read_state() == "AwaitingApproval"
+    ui.select_in_menu("Resume")
+    dialog = ui.page.get_by_role("dialog")
+    dialog.get_by_label("type the cluster's name").fill(CLUSTER)
+    dialog.get_by_label("Reason").fill("it is empty")
+    dialog.get_by_role("button", name="Resume").click()
+    assert wait_for_state(ui, site, "AwaitingApproval") == "Completed"
+    site.run("pause", CLUSTER, "--until", "now")
+    assert ui.read_overview()["survives a failure"] == "✓"
+    assert "Waiting for approval" not in ui.text
 
 
 def test_a_backup_that_fails_takes_the_ticks_away(ui: PrefectUi, site: DemoSite) -> None:
@@ -180,4 +233,5 @@ def test_a_backup_that_fails_takes_the_ticks_away(ui: PrefectUi, site: DemoSite)
     for member in DEMO_MEMBERS:
         kill_processes_under(site.directory / member)
     assert start_run(ui, site, BACKUP, {}) == "Failed"
+    ui.see_in_log(f"no member of {CLUSTER} can be read: etcd-01..03: ")
     assert ui.read_overview()["serves"] == "✗"

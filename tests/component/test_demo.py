@@ -21,6 +21,7 @@ from tasks.machines.releases.etcd_tools import fetch_etcd_release, worker_arch
 from tasks.machines.releases.etcd_versions import ETCD_BINARIES
 from tests.lab.system import wait_until
 from tests.support.ci.wheel import install_from_readme
+from tests.support.prefect.links import check_links
 from tests.support.skips import NOT_RUN
 
 # The first test may have to install the program, for which a slow package index has taken seven minutes.
@@ -189,6 +190,12 @@ def test_the_demo_with_the_ui_shows_its_runs_until_it_is_stopped(etcd_release_di
         (page_id,) = re.findall(r"/artifacts/artifact/(\S+)", output)
         page = httpx.get(f"{url}/api/artifacts/{page_id}", auth=(user, password), trust_env=False, timeout=60).json()
         assert "| demo | [healthy](" in page["data"]
+        with httpx.Client(base_url=f"{url}/api", auth=(user, password), trust_env=False, timeout=60) as api:
+
+            def request(method: str, path: str, body: object = None) -> object:
+                return api.request(method, path, json=body).raise_for_status().json()
+
+            assert check_links(request, output) == {"artifact", "runs", "deployments"}
         demo.send_signal(signal.SIGINT)
         output += demo.communicate(timeout=150)[0]
     assert demo.returncode == 0, output

@@ -13,7 +13,7 @@ import time
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -34,6 +34,7 @@ from tests.support.leaks.canaries import WorkerSampler, find_leaks_on_disk
 from tests.support.leaks.server_scan import Secrets, find_secrets_in_api, readable_by_others, unexpected_leaks
 from tests.support.ports import free_ports
 from tests.support.prefect.database import copy_database
+from tests.support.prefect.links import check_links, list_texts_with_links
 from tests.support.prefect.names import find_deployment_names
 from tests.support.prefect.webhooks import SAVE_BLOCK, Webhook
 from tests.support.processes import process_tree
@@ -138,7 +139,7 @@ class ServeSite:
         while True:
             try:
                 with urllib.request.urlopen(request, timeout=60) as answer:  # noqa: S310
-                    return json.load(answer)
+                    return json.loads(answer.read() or "null")
             except urllib.error.HTTPError as error:
                 if error.code != 503 or time.monotonic() > until:  # its database is locked at times
                     raise
@@ -367,6 +368,41 @@ def import_snapshot(site: ServeSite) -> None:
         assert result.returncode == 0, result
 
 
+@contextmanager
+def change_schedule_and_reject_in_ui(site: ServeSite) -> Iterator[None]:
+    """Send the UI's requests, for which none of our code runs; the watcher has the time of the block to notice."""
+
+    def read_overview() -> str:
+        return str(site.request("GET", "/artifacts/clusters/latest")["data"])
+
+    def read_last_log_line() -> str:
+        query = {"logs": {"flow_run_id": {"any_": [run]}}, "sort": "TIMESTAMP_DESC", "limit": 1}
+        return str(site.request("POST", "/logs/filter", query)[0]["message"])
+
+    def list_next_backups() -> set[str]:
+        conditions = {"deployment_id": {"any_": [backups["id"]]}, "state": {"type": {"any_": ["SCHEDULED"]}}}
+        runs = site.request("POST", "/flow_runs/filter", {"flow_runs": conditions, "sort": "EXPECTED_START_TIME_DESC"})
+        return {entry["state_name"] for entry in runs[:1]}
+
+    backups = site.request("GET", "/deployments/name/snapshot-backup/alpha-snapshot-backup")
+    schedule = f"/deployments/{backups['id']}/schedules/{backups['schedules'][0]['id']}"
+    site.request("PATCH", schedule, {"active": False})
+    assert site.run("pause", "alpha", "--until", "30d").returncode == 0
+    assert re.search(r"The schedule of \[alpha-snapshot-backup\]\S+ is off", read_overview())
+    assert "deployment" in check_links(site.request, read_overview())
+    site.request("PATCH", schedule, {"active": True})
+    words = ("disaster-restore", "alpha", "-p", "snapshot=latest", "-p", "again=true", "--detach")
+    site.wait_until_paused(run := site.run("trigger", *words).stdout.strip(), 1)
+    assert run in read_overview()
+    site.request("POST", f"/flow_runs/{run}/set_state", {"state": {"type": "CANCELLING"}})
+    yield
+    wait_until(
+        "the log has ended", lambda: "No longer waiting for approval: the plan was rej" in read_last_log_line(), 120
+    )
+    wait_until("no backup is promised", lambda: list_next_backups() == {"WillBeSkipped"}, 180)
+    assert not re.search("Waiting for approval|is off", read_overview())
+
+
 def test_a_restore_is_approved_by_plain_http(site: ServeSite) -> None:
     """It is approved twice, since the member loses its data while the plan waits."""
     site.start("--notify", "custom-webhook/on-call")
@@ -379,6 +415,7 @@ def test_a_restore_is_approved_by_plain_http(site: ServeSite) -> None:
     site.python(SAVE_SECRET, stdin=site.secrets.block)
     page = "/artifacts/clusters/latest"
     assert re.search(r"\| alpha \| \[.+\]\(.+\): .+ \|", site.request("GET", page)["data"]), "it has a diagnosis"
+    assert "form" in check_links(site.request, site.request("GET", page)["data"]), "its advice is a link"
     bootstrap(site)
     backup = back_up_with_a_broken_store(site)
     assert "[backups degraded](" in site.request("GET", page)["data"]
@@ -404,6 +441,9 @@ def test_a_restore_is_approved_by_plain_http(site: ServeSite) -> None:
     assert answer(cluster="alpha", reason="first yes") == "ACCEPT"
     second = site.wait_until_paused(run, 2)
     assert "have changed since the plan was approved" in second
+    overview = site.request("GET", page)["data"]
+    assert re.search(rf"Waiting for approval:\*\* \[restore alpha .*\]\(../../runs/flow-run/{run}\)", overview)
+    assert "disaster-restore with" not in overview, "no second restore is advised"
     assert answer(cluster="alpha", reason="second yes", requested_by="J. Doe") == "ACCEPT"
     state = site.wait_until_ended(run)
     assert state["type"] == "COMPLETED", state
@@ -419,11 +459,14 @@ def test_a_restore_is_approved_by_plain_http(site: ServeSite) -> None:
     first_tasks = [task_run["name"] for task_run in task_runs if not any(task_run["task_inputs"].values())]
     assert first_tasks == ["inspect cluster"], "the graph continues after an approval"
     assert "manual · 0 keys · after a restore" in next(iter(assert_all_snapshots_are_listed(site).values()))
-    assert_repeated_restore_is_refused(site, snapshot)
-    import_snapshot(site)
+    with change_schedule_and_reject_in_ui(site):
+        assert_repeated_restore_is_refused(site, snapshot)
+        import_snapshot(site)
     assert "imported · 0 keys · by cron" in next(iter(assert_all_snapshots_are_listed(site).values()))
     pages = [str(artifact["data"]) for artifact in site.request("POST", "/artifacts/filter", {})]
     assert [page for page in pages if RELATIVE_TIME.search(page)] == []
+    kinds = check_links(site.request, site.output, backup["stderr"], *list_texts_with_links(site.request))
+    assert kinds >= {"artifact", "run", "runs", "deployments"}
     assert find_secrets_in_api(site.secrets, site.request) == set()
     assert site.stop() == 0, site.output
     assert not (site.directory / "state/etcd-flows.server/url").exists(), "`doctor` would report it as failed"

@@ -29,7 +29,6 @@ from deployments.server.notifications import build_automations, register_automat
 from deployments.server.register import RegistrationPlan, _build_fields, plan_registration, register_deployments
 from deployments.server.specs import (
     DEFAULT_QUEUE,
-    FILE_SCHEDULES_KEY,
     SCHEDULED_QUEUE,
     SNAPSHOTS_QUEUE,
     ClusterEntry,
@@ -40,7 +39,7 @@ from deployments.server.specs import (
     diff_registrations,
 )
 from flows.declarations import FLOWS, FLOWS_BY_NAME
-from flows.declarations.deployments import DEFAULT_WORK_POOL, deployment_name
+from flows.declarations.deployments import DEFAULT_WORK_POOL, FILE_SCHEDULES_KEY, deployment_name
 from flows.declarations.options import FlowOptions
 from flows.runtime.cluster_flow import get_direct_flow
 from tasks.base.config.backup_age import max_backup_age_for_cron

@@ -16,6 +16,7 @@ lazy from prefect.states import Cancelled
 from deployments.cli.command_builder import CommandWithProgress, cluster_argument, json_option
 from deployments.cli.output import print_report
 from deployments.server.api import configure_prefect_client, translate_api_errors
+from flows.declarations.deployments import NOT_APPROVED_PREFIX
 from tasks.base.config.load import is_cluster_path
 from tasks.base.local.user import describe_local_user
 from tasks.base.messages import Command, Message
@@ -24,13 +25,7 @@ from tasks.base.output.report import Report, ReportPart
 from tasks.base.output.units import format_time
 from tasks.errors import InputError, NotConfirmed, Refused
 lazy from deployments.server.registered import read_registered_deployments
-lazy from flows.runtime.prefect.suspend import (
-    AWAITING_APPROVAL_STATE,
-    NOT_APPROVED_PREFIX,
-    PLAN_TEXT_SUFFIX,
-    REJECTED_STATE,
-    PlanText,
-)
+lazy from flows.runtime.prefect.suspend import AWAITING_APPROVAL_STATE, PLAN_TEXT_SUFFIX, REJECTED_STATE, PlanText
 
 
 class WaitingRun(ReportPart):

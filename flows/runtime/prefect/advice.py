@@ -5,7 +5,8 @@
 2. Whatever is sent to Prefect (log lines, states, artifacts, events, the overview page, the approval form) becomes text
    in ``format_message`` of the current run (:class:`tasks.base.run.Run`).
 3. If the run's cluster has deployments, that is :meth:`DeployedCluster.format_message`: a command becomes a deployment
-   to run, and an option a field of its form. Otherwise, it is the command line that a terminal shows.
+   to run, and an option a field of its form. Otherwise, it is the command line that a terminal shows. On the
+   overview page, a deployment is also a link to its form.
 
 Messages to receivers, files on hosts, and the reports and errors that callers get, keep their command lines.
 """
@@ -15,9 +16,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import PurePath
 from typing import Any, get_origin
+from uuid import uuid4
 
 import httpx
-from prefect.client.orchestration import get_client
+from prefect.client.orchestration import SyncPrefectClient, get_client
 from prefect.context import FlowRunContext
 from prefect.exceptions import ObjectNotFound
 
@@ -25,9 +27,12 @@ from flows.declarations import FLOWS
 from flows.declarations.clusters import CheckCluster
 from flows.declarations.deployments import DEFAULT_WORK_POOL, deployment_name
 from flows.declarations.options import FlowOption, format_field_title
+from flows.runtime.prefect.links import format_form_page, format_relative_link
 from tasks.base.config.load import find_cluster_file
 from tasks.base.messages import Command, Message, Options, Wording
-from tasks.errors import InputError
+from tasks.base.output.blocks import Block, map_texts
+from tasks.base.output.markdown import escape_markdown, format_markdown
+from tasks.errors import InputError, to_single_line
 
 
 @dataclass(frozen=True)
@@ -57,6 +62,44 @@ class DeployedCluster:
             for part in Message(message).parts
         )
 
+    def format_with_links(self, client: SyncPrefectClient, blocks: Iterable[Block]) -> str:
+        """Return blocks as Markdown in which each deployment is a link to its form, with the parameters filled in."""
+        links = dict[str, str]()
+
+        def format_part(part: str | Command | Options) -> str:
+            text = self._format_part(part)
+            if not (isinstance(part, Command) and (page := self._find_form_page(client, part))):
+                return text
+            # Blocks have no markup, so a word that no other text can contain takes the link's place in them.
+            links[placeholder := uuid4().hex] = format_relative_link(escape_markdown(to_single_line(text)), page)
+            return placeholder
+
+        markdown = format_markdown(
+            map_texts(block, lambda text: "".join(map(format_part, Message(text).parts))) for block in blocks
+        )
+        for placeholder, link in links.items():
+            markdown = markdown.replace(f"`{placeholder}`", link).replace(placeholder, link)
+        return markdown
+
+    def _find_form_page(self, client: SyncPrefectClient, command: Command) -> str:
+        """Empty if the command has no deployment. A confirmation is left for the person to type."""
+        if (parameters := self._list_parameters(command)) is None:
+            return ""
+        try:
+            deployment = client.read_deployment_by_name(deployment_name(command.name, self.name, self.pool))
+        except ObjectNotFound:
+            return ""
+        parameters.pop("confirm", None)
+        return format_form_page(deployment.id, parameters)
+
+    def _list_parameters(self, command: Command) -> dict[str, Any] | None:
+        """None unless the command is a flow for this cluster, whose form has all that its words say."""
+        declaration = next((declared for declared in FLOWS if declared.flow.name == command.name), None)
+        if declaration is None or _get_file_name(command.cluster) != self.name:
+            return None
+        parameters = convert_to_parameters(declaration.options(), command.words)
+        return None if parameters is None else {"cluster": self.name, **parameters}
+
     def _format_part(self, part: str | Command | Options) -> str:
         match part:
             case Options():
@@ -69,12 +112,11 @@ class DeployedCluster:
         """The deployment with its parameters. A command that is no flow stays one, with a name instead of a path."""
         if command.name == "snapshots list" and not command.words:
             return f"the page {self.name}-snapshots"
-        declaration = next((declared for declared in FLOWS if declared.flow.name == command.name), None)
-        parameters = convert_to_parameters(declaration.options(), command.words) if declaration else None
-        if parameters is None:
+        if (parameters := self._list_parameters(command)) is None:
             return str(Command(command.name, *command.words, cluster=self.name))
-        assignments = _format_assignments({"cluster": self.name, **parameters})
-        return f"deployment {deployment_name(command.name, self.name, self.pool)} with {assignments}"
+        return (
+            f"deployment {deployment_name(command.name, self.name, self.pool)} with {_format_assignments(parameters)}"
+        )
 
 
 def format_option_help(text: Wording, flow: str) -> str:

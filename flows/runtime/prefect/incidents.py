@@ -2,18 +2,24 @@
 
 import hashlib
 import json
+import logging
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
 
 import httpx
 from prefect.client.orchestration import SyncPrefectClient
-from prefect.client.schemas.filters import FlowRunFilter
+from prefect.client.schemas.actions import LogCreate
+from prefect.client.schemas.filters import FlowRunFilter, LogFilter
+from prefect.client.schemas.objects import FlowRun
+from prefect.client.schemas.sorting import LogSort
 from prefect.events import Event, Resource
 from prefect.exceptions import ObjectNotFound
 from pydantic import ValidationError
 
+from flows.declarations.deployments import NOT_APPROVED_PREFIX
 from flows.runtime.prefect.links import is_link_for_others
+from flows.runtime.prefect.logs import RESULT_LOGGER_NAME
 from flows.runtime.prefect.message_queue import SharedQueue, queue_news, read_variables, write_variable
 from tasks.base.config.cluster import Cluster
 from tasks.base.output.events import EVENT_NAME_PREFIX, EventName, describe_resource
@@ -104,12 +110,17 @@ def publish_notice(client: SyncPrefectClient, news: News, cluster: Cluster | Non
 
 
 def close_ended_approvals(client: SyncPrefectClient, cluster: Cluster, applied_run_id: str = "") -> None:
-    """End each incident about approvals whose runs have all ended, in whatever way; or have applied their plan."""
+    """End each incident about approvals whose runs have all ended, in whatever way; or have applied their plan.
+
+    The log of each run that has ended while it waited gets a line that says so.
+    """
     for incident in read_incidents(client, cluster.name):
         if incident.key.event != "notice":
             continue
         runs = client.read_flow_runs(flow_run_filter=FlowRunFilter.model_validate({"id": {"any_": incident.causes}}))
         states = {run.id: run.state for run in runs if run.state and str(run.id) != applied_run_id}
+        for run in runs:
+            _log_end_of_waiting(client, run)
         if all(state.is_final() for state in states.values()):
             ends = [f"Run {run_id} is {state.name}: {state.message or ''}" for run_id, state in states.items()]
             ends += [f"Run {applied_run_id} was approved."] if applied_run_id in incident.causes else []
@@ -118,6 +129,21 @@ def close_ended_approvals(client: SyncPrefectClient, cluster: Cluster, applied_r
             news = News(cluster.name, incident.key, incident.kind, text, is_end=True)
             publish_news(client, "announcement", news, cluster)
             _store_incident(client, incident, is_end=True)
+
+
+def _log_end_of_waiting(client: SyncPrefectClient, run: FlowRun) -> None:
+    """Add the last line to the log of a run that has ended without running again; only once."""
+    if not (run.state and run.state.is_final() and run.name.startswith(NOT_APPROVED_PREFIX)):
+        return
+    logger = f"prefect.flow_runs.{RESULT_LOGGER_NAME}"
+    own_logs = LogFilter.model_validate({"flow_run_id": {"any_": [run.id]}})
+    if any(log.name == logger for log in client.read_logs(own_logs, limit=1, sort=LogSort.TIMESTAMP_DESC)):
+        return
+    # An automation may not have given a cancelled run its message yet.
+    reason = run.state.message or "the plan was rejected: it was not applied"
+    text = f"No longer waiting for approval: {reason}"
+    now = datetime.now(UTC)
+    client.create_logs([LogCreate(name=logger, level=logging.INFO, message=text, timestamp=now, flow_run_id=run.id)])
 
 
 def _store_incident(client: SyncPrefectClient, incident: OpenIncident, *, is_end: bool) -> None:

@@ -1,7 +1,9 @@
 """Links to pages of Prefect's UI."""
 
+import json
+from collections.abc import Mapping
 from ipaddress import ip_address
-from urllib.parse import urlsplit, urlunsplit
+from urllib.parse import quote, urlencode, urlsplit, urlunsplit
 from uuid import UUID
 
 #: Key of the artifact with the overview page, and what links to it are called.
@@ -40,6 +42,12 @@ def format_relative_link(markdown: str, page: str) -> str:
 def format_artifact_page(artifact_id: UUID) -> str:
     """Return the path of an artifact's page, below the root of the UI."""
     return f"artifacts/artifact/{artifact_id}"
+
+
+def format_form_page(deployment_id: UUID, parameters: Mapping[str, object]) -> str:
+    """Return the path of the form that starts a run with these parameters, below the root of the UI."""
+    query = urlencode({"parameters": json.dumps(parameters)}, quote_via=quote)
+    return f"deployments/deployment/{deployment_id}/run?{query}"
 
 
 def format_artifact_link(markdown: str, artifact_id: UUID) -> str:

@@ -4,6 +4,7 @@ Each line has two parts, members and backups. Each is a separate artifact, so th
 the same time can't overwrite what the other has observed.
 """
 
+import hashlib
 import json
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
@@ -26,7 +27,7 @@ from flows.runtime.prefect.links import (
     format_ui_link,
 )
 from flows.runtime.prefect.overview_page import FORGOTTEN_AFTER, render_overview_page
-from flows.runtime.prefect.pauses import read_pause_ends
+from flows.runtime.prefect.server_state import ServerState, read_server_state
 from tasks.base.output.artifacts import artifact_key
 
 #: Prefix of the keys of the artifacts with its lines.
@@ -71,7 +72,7 @@ def update_line(client: SyncPrefectClient, part: LinePart) -> None:
 
 
 def _get_diagnosis(part: LinePart) -> tuple[object, ...]:
-    return part.state, part.headline, part.attention, part.promises, part.snapshots_page
+    return part.state, part.headline, part.attention, part.steps, part.promises, part.snapshots_page
 
 
 def add_missing_lines(client: SyncPrefectClient, clusters: Iterable[str]) -> set[str]:
@@ -81,7 +82,7 @@ def add_missing_lines(client: SyncPrefectClient, clusters: Iterable[str]) -> set
     unchecked_clusters = {cluster for cluster in clusters if (cluster, "members") not in subjects}
     for cluster in unchecked_clusters:
         if (cluster, "backups") not in subjects:
-            part = LinePart(cluster=cluster, subject="backups", run="", observed=now, state="", attention="", cells={})
+            part = LinePart(cluster=cluster, subject="backups", run="", observed=now, state="", cells={})
             replace_artifact(client, build_line_artifact(part))
     return unchecked_clusters
 
@@ -97,9 +98,13 @@ def update_overview_page(client: SyncPrefectClient) -> UUID:
     """Write the overview page from the lines of all clusters; return its id, which stays the same."""
     parts = _read_parts(client)
     while True:
-        text = render_overview_page(parts, read_pause_ends(client), datetime.now(UTC))
+        server = read_server_state(client)
         page = ArtifactCreate(
-            key=OVERVIEW_PAGE_KEY, type="markdown", data=text, description=f"{OVERVIEW_PAGE_TITLE} (UTC)"
+            key=OVERVIEW_PAGE_KEY,
+            type="markdown",
+            data=render_overview_page(parts, server, datetime.now(UTC)),
+            description=f"{OVERVIEW_PAGE_TITLE} (UTC)",
+            metadata_=_build_page_metadata(server),
         )
         page_id = replace_artifact(client, page)
         # Another run may have written a newer page between our read and our write.
@@ -108,14 +113,20 @@ def update_overview_page(client: SyncPrefectClient) -> UUID:
             return page_id
 
 
+def refresh_overview_page(client: SyncPrefectClient) -> None:
+    """Write the overview page if the :class:`ServerState` is no longer the one that it shows."""
+    page = _read_latest(client, OVERVIEW_PAGE_KEY)
+    if page and page.metadata_ != _build_page_metadata(read_server_state(client)):
+        update_overview_page(client)
+
+
+def _build_page_metadata(server: ServerState) -> dict[str, str]:
+    return {"server state": hashlib.sha256(repr(server).encode()).hexdigest()}
+
+
 def find_overview_page(client: SyncPrefectClient) -> UUID | None:
     """Return the id of the overview page; None if the server has none."""
     return _find_artifact(client, OVERVIEW_PAGE_KEY)
-
-
-def find_overview_url(client: SyncPrefectClient) -> str:
-    """Return the URL of the overview page; empty if there is none, or no UI."""
-    return format_overview_url(find_overview_page(client))
 
 
 def format_overview_url(page_id: UUID | None) -> str:
@@ -171,6 +182,7 @@ def _read_latest(client: SyncPrefectClient, key: str | None) -> ArtifactCollecti
 def replace_artifact(client: SyncPrefectClient, artifact: ArtifactCreate) -> UUID:
     """Change an artifact, or create the first: with one per check, the server's database would grow."""
     if old := _read_latest(client, artifact.key):
-        client.update_artifact(old.latest_id, ArtifactUpdate(data=artifact.data, description=artifact.description))
+        update = ArtifactUpdate(data=artifact.data, description=artifact.description, metadata_=artifact.metadata_)
+        client.update_artifact(old.latest_id, update)
         return old.latest_id
     return client.create_artifact(artifact).id

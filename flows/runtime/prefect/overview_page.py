@@ -13,9 +13,12 @@ from flows.declarations.options import SHARED_DEPLOYMENT_TAG
 from flows.runtime.overview_line import LinePart, LineSubject
 from flows.runtime.prefect.links import format_artifact_link, format_relative_link
 from flows.runtime.prefect.pauses import describe_pause, pause_variable_name
+from flows.runtime.prefect.server_state import ServerState
+from tasks.base.messages import Command
 from tasks.base.output.markdown import escape_markdown, format_cell, join_table_cells
 from tasks.base.output.promises import PROMISE_NAMES, PROMISE_SIGNS, Promise, combine_promises
 from tasks.base.output.units import format_time
+from tasks.errors import to_single_line
 
 #: Time after which a cluster that no run reports about disappears from the page.
 FORGOTTEN_AFTER = timedelta(days=7)
@@ -27,13 +30,10 @@ _ENDED_STATE_TYPES = ("COMPLETED", "FAILED", "CRASHED", "CANCELLED")
 _Line = Mapping[str, LinePart]
 
 
-def render_overview_page(parts: Iterable[LinePart], pause_ends: Mapping[str, datetime], now: datetime) -> str:
+def render_overview_page(parts: Iterable[LinePart], server: ServerState, now: datetime) -> str:
     """Return the page in Markdown: the clusters, those with a problem first; what to do; then times and links.
 
     There are two tables, since no more columns fit next to Prefect's own column.
-
-    Args:
-        pause_ends: By the name of their variable.
     """
     lines: dict[str, dict[str, LinePart]] = {}
     for part in parts:
@@ -41,17 +41,17 @@ def render_overview_page(parts: Iterable[LinePart], pause_ends: Mapping[str, dat
             lines.setdefault(part.cluster, {})[part.subject] = part
     if not lines:
         return "No cluster has been checked yet. Each run of a deployment with `check-cluster` in its name adds a line."
-    pauses = {name: end for name in lines if (end := pause_ends.get(pause_variable_name(name)))}
-    problem_names = sorted(name for name, line in lines.items() if name in pauses or _needs_attention(line, now))
+    advice = {name: _render_advice(name, line, server) for name, line in lines.items()}
+    problem_names = sorted(name for name, line in lines.items() if advice[name] or _has_problem(line, now))
     names = [*problem_names, *sorted(lines.keys() - {*problem_names})]
 
-    state_rows = [_build_state_row(name, lines[name], name in pauses, now) for name in names]
+    state_rows = [_build_state_row(name, lines[name], server, now, has_advice=bool(advice[name])) for name in names]
     sections = [
         join_table_cells(("cluster", "state", *PROMISE_NAMES), state_rows),
         ", ".join(f"{sign} {state}" for state, sign in PROMISE_SIGNS.items()),
     ]
     for name in problem_names:
-        sections += _render_advice(name, lines[name], pauses.get(name))
+        sections += [f"#### {escape_markdown(name)}", *advice[name]] if advice[name] else []
     if not problem_names:
         sections.append("No cluster needs attention.")
     time_rows = [_build_time_row(name, lines[name], now) for name in names]
@@ -64,10 +64,10 @@ def render_overview_page(parts: Iterable[LinePart], pause_ends: Mapping[str, dat
     return "\n\n".join(sections)
 
 
-def _needs_attention(line: _Line, now: datetime) -> bool:
+def _has_problem(line: _Line, now: datetime) -> bool:
     if not all(promise.holds for promise in _list_promises(line, now)):
         return True
-    return any(part.headline or part.attention for part in line.values())
+    return any(part.headline for part in line.values())
 
 
 def _list_promises(line: _Line, now: datetime) -> tuple[Promise, ...]:
@@ -86,14 +86,21 @@ def _is_outdated(part: LinePart, now: datetime) -> bool:
     return now - part.observed > _UNCHECKED_AFTER
 
 
-def _build_state_row(cluster_name: str, line: _Line, is_paused: bool, now: datetime) -> list[str]:
+def _build_state_row(
+    cluster_name: str, line: _Line, server: ServerState, now: datetime, *, has_advice: bool
+) -> list[str]:
     members, promises = line.get("members"), _list_promises(line, now)
-    state = _format_state(members, line.get("backups"), promises) if members else "not checked yet"
+    is_paused = pause_variable_name(cluster_name) in server.pause_ends
+    state = "not checked yet"
+    if members:
+        state = _format_state(members, line.get("backups"), promises, points_below=has_advice and not is_paused)
     signs = [PROMISE_SIGNS[promise.state] for promise in promises]
     return [format_cell(cluster_name), f"**PAUSED**; {state}" if is_paused else state, *signs]
 
 
-def _format_state(members: LinePart, backups: LinePart | None, promises: Sequence[Promise]) -> str:
+def _format_state(
+    members: LinePart, backups: LinePart | None, promises: Sequence[Promise], *, points_below: bool
+) -> str:
     """The state, as a link to the run that has observed it, and the headline of its diagnosis."""
     are_only_backups_degraded = backups and backups.state == "backups degraded" and members.state == "healthy"
     decisive = backups if backups and are_only_backups_degraded else members
@@ -105,16 +112,32 @@ def _format_state(members: LinePart, backups: LinePart | None, promises: Sequenc
         state = format_relative_link(state, f"runs/flow-run/{decisive.run}")
     if members.headline:
         return f"{state}: {escape_markdown(members.headline)}"
-    if health == "healthy" and (members.attention or (backups and backups.attention)):
-        return f"{state}, but see below"
-    return state
+    return f"{state}, but see below" if health == "healthy" and points_below else state
 
 
-def _render_advice(cluster_name: str, line: _Line, pause_end: datetime | None) -> list[str]:
-    advice = [part.attention for subject in get_args(LineSubject) if (part := line.get(subject)) and part.attention]
-    if pause_end:
-        advice.insert(0, f"Schedules are {describe_pause(pause_end)}: no backup or check runs, unless you start it.")
-    return [f"#### {escape_markdown(cluster_name)}", *advice] if advice else []
+def _render_advice(cluster_name: str, line: _Line, server: ServerState) -> list[str]:
+    """The paragraphs about a cluster. A run that waits for approval replaces the steps that would start another."""
+    file_name, advice = _get_file_name(cluster_name, line), list[str]()
+    runs = [run for run in server.unapproved_runs if run.file_name == file_name]
+    for run in runs:
+        link = format_relative_link(escape_markdown(to_single_line(run.name)), f"runs/flow-run/{run.id}")
+        advice.append(f"**Waiting for approval:** {link}. Open it, and select Resume or Cancel in its menu.")
+    if pause_end := server.pause_ends.get(pause_variable_name(cluster_name)):
+        advice.append(f"Schedules are {describe_pause(pause_end)}: no backup or check runs, unless you start it.")
+    for schedule in server.stopped_schedules:
+        if schedule.file_name == file_name:
+            page = f"deployments/deployment/{schedule.deployment_id}"
+            link = format_relative_link(escape_markdown(schedule.deployment_name), page)
+            remedy = f"Switch it on; if it was deleted, run: {escape_markdown(Command('deploy', cluster=file_name))}"
+            advice.append(f"**The schedule of {link} is off.** {remedy}")
+    for part in filter(None, map(line.get, get_args(LineSubject))):
+        is_started = any(run.does(command) for run in runs for command in part.commands)
+        advice += filter(None, (part.attention, "" if is_started else part.steps))
+    return advice
+
+
+def _get_file_name(cluster_name: str, line: _Line) -> str:
+    return next((part.file_name for part in line.values() if part.file_name), cluster_name)
 
 
 def _build_time_row(cluster_name: str, line: _Line, now: datetime) -> list[str]:
@@ -128,7 +151,7 @@ def _build_time_row(cluster_name: str, line: _Line, now: datetime) -> list[str]:
 
 
 def _list_links(cluster_name: str, line: _Line) -> list[str]:
-    tag = next((part.file_name for part in line.values() if part.file_name), cluster_name)
+    tag = _get_file_name(cluster_name, line)
     # Without the states, the list would start with the runs of the coming days.
     runs = {"tags": json.dumps(tag), "state-types": json.dumps(["RUNNING", "PAUSED", *_ENDED_STATE_TYPES])}
     links = [format_artifact_link("snapshots", part.snapshots_page) for part in line.values() if part.snapshots_page]

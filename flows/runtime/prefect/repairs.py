@@ -13,11 +13,10 @@ from prefect.runtime import flow_run
 from prefect.states import Completed
 
 from flows.declarations.clusters import ReplaceMember
-from flows.declarations.deployments import DEFAULT_WORK_POOL, deployment_name
+from flows.declarations.deployments import DEFAULT_WORK_POOL, NOT_APPROVED_PREFIX, deployment_name
 from flows.runtime.prefect.pauses import read_pause_end
 from flows.runtime.prefect.recorders import SERVICE_TAG
 from flows.runtime.prefect.schedules import SKIPPED_STATE
-from flows.runtime.prefect.suspend import NOT_APPROVED_PREFIX
 from tasks.base.output.events import publish_passed
 from tasks.health.repair import REPAIR_INTERVAL, PastReplacement
 

@@ -4,7 +4,7 @@ import contextvars
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -56,7 +56,9 @@ from flows.runtime.prefect.server_messages import queue_server_messages
 from flows.runtime.prefect.snapshot_list import update_snapshots
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Wording
+from tasks.base.output.blocks import Block
 from tasks.base.output.incidents import NOTIFY_RECEIVER, CheckResults, News, QueuedMessage
+from tasks.base.output.markdown import format_markdown
 from tasks.base.output.plain import format_plain
 from tasks.base.output.progress import (
     UNLOGGED_KINDS,
@@ -147,9 +149,18 @@ class PrefectRun(Run, OverviewWriter):
         """Create an artifact, or replace the one with this key that is waiting to be sent."""
         self._outbox.put_artifact(key, data, description)
 
-    def publish_line(self, part: LinePart) -> None:
-        """Replace a part of a cluster's line on the overview page."""
-        self._outbox.add_request(f"{part.cluster}: {part.subject}", lambda client: update_line(client, part))
+    def publish_line(self, part: LinePart, attention: Sequence[Block], steps: Sequence[Block]) -> None:
+        """Replace a part of a cluster's line on the overview page; its commands are links to their forms."""
+
+        def request(client: SyncPrefectClient) -> None:
+            def format_blocks(blocks: Sequence[Block]) -> str:
+                deployed = self._deployed_cluster
+                return (deployed.format_with_links(client, blocks) if deployed else format_markdown(blocks)).strip()
+
+            texts = {"attention": format_blocks(attention), "steps": format_blocks(steps)}
+            update_line(client, part.model_copy(update=texts))
+
+        self._outbox.add_request(f"{part.cluster}: {part.subject}", request)
 
     def read_line(self, cluster_name: str, subject: LineSubject) -> LinePart | None:
         """Ask the API."""

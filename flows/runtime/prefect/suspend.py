@@ -8,7 +8,9 @@ and its state does not say what the run waits for. Prefect's open-source server 
 typed, unless the documented proxy replaces them.
 """
 
+import html
 import uuid
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple, NoReturn
 from uuid import UUID
@@ -22,9 +24,11 @@ from prefect.runtime import flow_run
 from prefect.states import Paused
 from pydantic import Field, create_model
 
+from flows.declarations.deployments import NOT_APPROVED_PREFIX
 from flows.runtime.approval_model import Approval, ApprovalNeeded
 from flows.runtime.notifications import APPROVAL_KIND
 from flows.runtime.prefect.links import is_link_for_others
+from flows.runtime.prefect.overview import update_overview_page
 from flows.runtime.prefect.run import API_RETRY_SECONDS, describe_overview_page
 from flows.runtime.prefect.schedules import format_late_start
 from tasks.base.messages import Command
@@ -43,9 +47,6 @@ from tasks.machines.plans.render import render_plan, render_plan_cost
 
 #: Name of the state of a run that waits for approval, and of Prefect's event about it.
 AWAITING_APPROVAL_STATE = "AwaitingApproval"
-#: Start of a run's name from the time that it waits until it runs again, when Prefect names it anew. If it is cancelled
-#: with such a name, it was rejected. A tag would not do: events have the tags that the server has cached for minutes.
-NOT_APPROVED_PREFIX = "not approved: "
 #: Name of the cancelled state of a run whose plan was rejected.
 REJECTED_STATE = "Rejected"
 #: Added to the key of a form's response, the key of the run's input that has the :class:`PlanText`.
@@ -62,10 +63,13 @@ class PlanText(NamedTuple):
 class ApprovalForm(RunInput):
     """The form."""
 
-    # Without descriptions, so that both required fields are visible below the plan's summary in a window of 900 pixels.
-    cluster: str = Field(title="To approve, type the cluster's name")
-    reason: str = Field(min_length=1, title="Reason")
+    # Without descriptions, so that all fields are visible below the plan's summary in a window of 900 pixels. The last
+    # one is required: in a smaller window, an optional one would be overlooked there.
+    cluster: str = Field(
+        title="To approve, type the cluster's name. To reject, close this dialog, and select Cancel in the same menu."
+    )
     requested_by: str = Field(default="", title="Who you are")  # the approver; scripts know it by this name
+    reason: str = Field(min_length=1, title="Reason")
 
 
 def suspend_until_approved(needed: ApprovalNeeded) -> NoReturn:
@@ -112,6 +116,8 @@ def _suspended(
     lines = format_plain([*blocks, *render_plan(needed.plan)]).splitlines()
     create_flow_run_input(keys["response"] + PLAN_TEXT_SUFFIX, [*PlanText(needed.plan.cluster, lines)], run)
     client.update_flow_run(run, name=NOT_APPROVED_PREFIX + stored_run.name.removeprefix(NOT_APPROVED_PREFIX))
+    with suppress(httpx.HTTPError):  # the run has to wait all the same
+        update_overview_page(client)
     state: State[Any] = Paused(
         name=AWAITING_APPROVAL_STATE,
         message=message,
@@ -183,9 +189,8 @@ def format_approval_dialog(plan: Plan, why_again: str, requested_by: str = "") -
     notes = [to_single_line(note) for note in plan.notes]
     facts = [to_single_line(note) for note in plan.all_notes if note not in plan.notes]
     details = format_artifact([Notes(notes), Text(f"Details; every step is in the artifact {artifact}:"), Notes(facts)])
-    parts.append(f"<details><summary><b>{title}</b></summary>\n\n{details}\n</details>\n")
-    requester = f"Requested by {escape_markdown(to_single_line(requested_by))}. " if requested_by else ""
-    parts.append(f"{requester}To reject the plan, close this dialog, and select Cancel in the same menu.\n")
+    requester = f". Requested by {html.escape(to_single_line(requested_by))}" if requested_by else ""
+    parts.append(f"<details><summary><b>{title}</b>{requester}</summary>\n\n{details}\n</details>\n")
     return "\n".join(parts)
 
 

@@ -2,6 +2,7 @@
 
 from datetime import UTC, datetime, timedelta
 from typing import get_args
+from uuid import uuid4
 
 import pytest
 
@@ -9,6 +10,7 @@ from flows.runtime.overview_line import LinePart, LineSubject
 from flows.runtime.prefect.links import format_ui_link
 from flows.runtime.prefect.overview_page import render_overview_page
 from flows.runtime.prefect.pauses import pause_variable_name
+from flows.runtime.prefect.server_state import ServerState, UnapprovedRun
 from tasks.base.output.promises import PROMISE_NAMES, PromiseState
 
 NOW = datetime(2026, 11, 24, 14, 30, tzinfo=UTC)
@@ -45,7 +47,7 @@ def test_the_overview_page_has_one_row_per_cluster_and_then_what_to_do() -> None
         make_line_part("h", "healthy").model_copy(update={"promises": ()}),  # as 0.1.0 has written it
         *(make_line_part(cluster, "healthy", subject="backups") for cluster in "acfgh"),
     ]
-    states, _legend, *advice, times, _forms, _written = render_overview_page(parts, {}, NOW).split("\n\n")
+    states, _legend, *advice, times, _forms, _written = render_overview_page(parts, ServerState(), NOW).split("\n\n")
     assert read_table(states) == [
         ["cluster", "state", *PROMISE_NAMES],
         ["b", "[no quorum](members): No member has data.", *"✗✓✓✗✓"],
@@ -63,10 +65,31 @@ def test_the_overview_page_has_one_row_per_cluster_and_then_what_to_do() -> None
 
 def test_a_paused_cluster_needs_attention() -> None:
     parts = [make_line_part(name, "healthy", subject=subject) for name in "ab" for subject in get_args(LineSubject)]
-    page = render_overview_page(parts, {pause_variable_name("b"): NOW + timedelta(hours=2)}, NOW)
+    page = render_overview_page(parts, ServerState({pause_variable_name("b"): NOW + timedelta(hours=2)}), NOW)
     assert read_table(page.split("\n\n")[0])[1][:2] == ["b", "**PAUSED**; [healthy](members)"]
     assert "paused until 2026-11-24 16:30 UTC" in page
     assert "No cluster needs attention" not in page
+
+
+@pytest.mark.parametrize(
+    ("file_name", "flow", "member", "is_advised"),
+    [
+        ("a", "replace-member", "m1", False),
+        ("a", "replace-member", "m2", True),
+        ("a", "disaster-restore", "", True),
+        ("b", "replace-member", "m1", True),
+    ],
+)
+def test_a_waiting_run_replaces_only_the_advice_to_start_it(
+    file_name: str, flow: str, member: str, is_advised: bool
+) -> None:
+    advice = {"steps": "1. replace it", "commands": (("replace-member", "m1", "--plan"),)}
+    run = UnapprovedRun(file_name, "[a](run)", uuid4(), flow, member)
+    part = make_line_part("a", "degraded", "* it is empty").model_copy(update=advice)
+    page = render_overview_page([part], ServerState(unapproved_runs=[run]), NOW)
+    assert "* it is empty" in page
+    assert ("1. replace it" in page) == is_advised
+    assert (rf"[\[a\](run)](../../runs/flow-run/{run.id})" in page) == (file_name == "a")
 
 
 def read_table(table: str) -> list[list[str]]:

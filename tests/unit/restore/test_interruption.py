@@ -58,7 +58,7 @@ def test_the_error_of_an_interrupted_run_does_not_wait_for_the_overview(is_inter
     class RunWithUi(Run, OverviewWriter):
         has_ui = True
 
-        def publish_line(self, part: LinePart) -> None:
+        def publish_line(self, part: LinePart, attention: object, steps: object) -> None:
             published_parts.append(part)
 
         def read_line(self, cluster_name: str, subject: LineSubject) -> LinePart | None:
