@@ -497,7 +497,7 @@ def test_a_copied_cluster_file_does_not_stop_the_service(tmp_path: Path, monkeyp
 
 
 RESPONSES_TO_A_PAUSE: dict[str, tuple[int, object]] = {
-    **{f"POST /{objects}/filter": (200, []) for objects in ("variables", "flow_runs", "artifacts/latest")},
+    **{f"POST /{kind}/filter": (200, []) for kind in ("variables", "flow_runs", "deployments", "artifacts/latest")},
     "GET /variables/name/": (404, {}),
     "POST /variables/": (201, {"id": uuid4(), "name": "etcd_flows_paused_prod_a", "value": ""}),
     "POST /artifacts/": (201, {"id": uuid4()}),

@@ -114,9 +114,8 @@ class DeployedCluster:
             return f"the page {self.name}-snapshots"
         if (parameters := self._list_parameters(command)) is None:
             return str(Command(command.name, *command.words, cluster=self.name))
-        return (
-            f"deployment {deployment_name(command.name, self.name, self.pool)} with {_format_assignments(parameters)}"
-        )
+        name = deployment_name(command.name, self.name, self.pool)
+        return f"deployment {name} with {_format_assignments(parameters)}"
 
 
 def format_option_help(text: Wording, flow: str) -> str:
@@ -181,7 +180,7 @@ def convert_to_parameters(options: Sequence[FlowOption], words: Iterable[str]) -
         if get_origin(option.type) is tuple:
             parameters.setdefault(option.name, []).append(value)
         else:
-            parameters[option.name] = value
+            parameters[option.name] = int(value) if option.type in (int, float) and value.isdecimal() else value
     return parameters
 
 

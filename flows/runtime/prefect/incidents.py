@@ -142,8 +142,8 @@ def _log_end_of_waiting(client: SyncPrefectClient, run: FlowRun) -> None:
     # An automation may not have given a cancelled run its message yet.
     reason = run.state.message or "the plan was rejected: it was not applied"
     text = f"No longer waiting for approval: {reason}"
-    now = datetime.now(UTC)
-    client.create_logs([LogCreate(name=logger, level=logging.INFO, message=text, timestamp=now, flow_run_id=run.id)])
+    fields = {"name": logger, "level": logging.INFO, "message": text, "timestamp": datetime.now(UTC)}
+    client.create_logs([LogCreate.model_validate({**fields, "flow_run_id": run.id})])
 
 
 def _store_incident(client: SyncPrefectClient, incident: OpenIncident, *, is_end: bool) -> None:

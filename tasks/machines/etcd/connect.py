@@ -332,7 +332,7 @@ def _merge_member_errors(errors: Mapping[str, EtcdFlowsError], way: str = "") ->
     for name, reason in describe_host_errors(errors).items():
         names_by_reason.setdefault(reason, []).append(name)
     for reason, names in names_by_reason.items():
-        yield SnapshotError(Message(f"{format_host_names(names)}{way}: ", reason))
+        yield SnapshotError(Message(f"{format_host_names(names)}{way}: ", reason), remedy=errors[names[0]].remedy)
 
 
 def _check_operator_certificate_exists(cluster: Cluster, endpoint: MemberEndpoint) -> None:

@@ -8,8 +8,9 @@ import pytest
 from markdown_it import MarkdownIt
 
 from flows.declarations import FLOWS
+from flows.declarations.backups import PruneDataDirs
 from flows.declarations.deployments import deployment_name
-from flows.runtime.prefect.advice import DeployedCluster
+from flows.runtime.prefect.advice import DeployedCluster, convert_to_parameters
 from flows.runtime.prefect.suspend import format_approval_dialog
 from tasks.base.findings import Finding
 from tasks.base.messages import Command, Message, Options
@@ -42,6 +43,11 @@ def test_a_flow_becomes_its_deployment_with_parameters(flow: str, words: tuple[s
         PROD.format_message(Message("run: ", Command(flow, *words, cluster=prod), "; then wait"))
         == f"run: {advice}; then wait"
     )
+
+
+def test_a_number_is_one_in_the_link_to_a_form() -> None:
+    options = PruneDataDirs.options()
+    assert convert_to_parameters(options, ("--keep", "0", "--plan")) == {"keep": 0, "plan_only": True}
 
 
 def test_a_command_that_is_no_flow_names_the_cluster_instead_of_a_path() -> None:
