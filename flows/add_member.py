@@ -12,7 +12,6 @@ from flows.declarations.clusters import AddMember
 from flows.join_member import join_member
 from flows.reports.common import PlanModel
 from flows.reports.members import JoinReport
-from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.base.config.cluster import Cluster
 from tasks.base.output.progress import emit
@@ -27,8 +26,6 @@ from tasks.operations.membership.checks import check_host_reachable
 def add_member(cluster: Cluster, options: AddMember) -> JoinReport:
     if options.member:
         return join_member(cluster, options)
-    if not options.plan_only:
-        check_confirmation(cluster, options.confirm)
     names = _find_new_hosts(cluster)
     if not names:
         note = "each host of the cluster file is a member, or has data and has to be named: there is nothing to do"

@@ -13,7 +13,6 @@ from dataclasses import replace
 from flows.declarations.clusters import AdoptCluster
 from flows.reports.common import PlanModel, PlannedReport
 from flows.runtime.apply import apply_plan
-from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.base.config.cluster import Cluster
 from tasks.data.cluster.locking import cluster_lock
@@ -41,8 +40,6 @@ FLOW = AdoptCluster.flow.name
 
 @cluster_flow(AdoptCluster)
 def adopt_cluster(cluster: Cluster, options: AdoptCluster) -> PlannedReport:
-    if not options.plan_only:
-        check_confirmation(cluster, options.confirm)
     state = inspect_for_adoption(cluster)
     check_file_once(replace(state.running, cluster=state.cluster, facts=state.managed_facts))
     identity = ClusterIdentity.generate()

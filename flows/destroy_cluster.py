@@ -15,7 +15,6 @@ from flows.declarations.clusters import DestroyCluster
 from flows.reports.common import PlanModel
 from flows.reports.members import DestroyReport
 from flows.runtime.apply import apply_plan
-from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.base.config.cluster import Cluster
 from tasks.base.overrides import Override
@@ -38,8 +37,6 @@ FLOW = DestroyCluster.flow.name
 
 @cluster_flow(DestroyCluster)
 def destroy_cluster(cluster: Cluster, options: DestroyCluster) -> DestroyReport:
-    if not options.plan_only:
-        check_confirmation(cluster, options.confirm)
     state = inspect_cluster(cluster)
     destroy.check_all_hosts_respond(state)
     cluster = state.cluster

@@ -14,10 +14,11 @@ from dataclasses import replace
 from flows.declarations.clusters import AddMember, ReplaceMember
 from flows.reports.members import JoinReport
 from flows.runtime.apply import apply_plan
-from flows.runtime.approval import check_confirmation, name_requesters
+from flows.runtime.approval import name_requesters
 from flows.runtime.outdated_file import keep_current_settings, record_file_on_hosts
 from flows.runtime.repair import authorize_replacement, record_if_replaced
 from tasks.base.config.cluster import Cluster
+from tasks.base.config.commands import find_host
 from tasks.base.config.shared_settings import name_entry
 from tasks.base.findings import Finding
 from tasks.base.output.progress import emit
@@ -35,7 +36,7 @@ from tasks.machines.pki.authority import load_ca_without_key
 from tasks.machines.plans.model import Phase, Plan, Stage, make_plan
 from tasks.machines.plans.render import publish_plan
 from tasks.operations.membership import join_phases as phases
-from tasks.operations.membership.checks import check_host_reachable, find_host
+from tasks.operations.membership.checks import check_host_reachable
 from tasks.operations.membership.host_users import add_host_users
 from tasks.operations.membership.join import (
     MemberJoin,
@@ -52,11 +53,7 @@ def join_member(cluster: Cluster, options: AddMember | ReplaceMember) -> JoinRep
     """Add or replace a member, or resume an interrupted run that does."""
     flow = options.flow.name
     host = find_host(cluster, options.member)
-    approval = None
-    if isinstance(options, ReplaceMember):
-        approval = authorize_replacement(cluster, options)
-    elif not options.plan_only:
-        check_confirmation(cluster, options.confirm)
+    approval = authorize_replacement(cluster, options) if isinstance(options, ReplaceMember) else None
     state = inspect_cluster(cluster)
     check_host_reachable(state, host)
     warn_unreachable_hosts(state.host_errors)

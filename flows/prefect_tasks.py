@@ -18,6 +18,7 @@ from flows.runtime.load import load_cluster_with_keys
 from flows.runtime.prefect.run import write_progress_to_run_log
 from flows.snapshot_backup import snapshot_backup
 from tasks.base.config.cluster import Cluster
+from tasks.base.config.commands import find_host
 from tasks.base.config.current_cluster import use_cluster
 from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
 from tasks.base.run import Run, current_run
@@ -42,21 +43,21 @@ def run_command(cluster: str, member: str, command: str, timeout: float = 600) -
         timeout: Seconds after which the host ends the command.
     """
     with _own_run(), _load(cluster, "run_command") as loaded:
-        return operations.run_host_command(operations.find_host(loaded, member), command, timeout)
+        return operations.run_host_command(find_host(loaded, member), command, timeout)
 
 
 @task(name="stop-member", task_run_name="stop {member}", cache_policy=NO_CACHE)
 def stop_member(cluster: str, member: str) -> None:
     """Move the leadership away from a member, and stop it; refused unless all other members are healthy."""
     with _own_run(), _load(cluster, "stop_member") as loaded:
-        operations.stop_one_member(loaded, operations.find_host(loaded, member))
+        operations.stop_one_member(loaded, find_host(loaded, member))
 
 
 @task(name="start-member", task_run_name="start {member}", cache_policy=NO_CACHE)
 def start_member(cluster: str, member: str) -> None:
     """Start a member unless it runs, and wait until it serves reads and writes."""
     with _own_run(), _load(cluster, "start_member") as loaded:
-        operations.start_one_member(loaded, operations.find_host(loaded, member))
+        operations.start_one_member(loaded, find_host(loaded, member))
 
 
 @task(name="reboot-host", task_run_name="reboot {member}", cache_policy=NO_CACHE)
@@ -67,7 +68,7 @@ def reboot_host(cluster: str, member: str, timeout: float = 900) -> None:
         timeout: Seconds to wait for the host.
     """
     with _own_run(), _load(cluster, "reboot_host") as loaded:
-        operations.reboot_one_host(loaded, operations.find_host(loaded, member), timeout)
+        operations.reboot_one_host(loaded, find_host(loaded, member), timeout)
 
 
 @task(name="wait-until-healthy", task_run_name="wait for {cluster}", cache_policy=NO_CACHE)

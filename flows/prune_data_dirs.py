@@ -12,7 +12,6 @@ from collections.abc import Collection, Mapping
 from flows.declarations.backups import PruneDataDirs
 from flows.reports.members import PruneDataDirsReport
 from flows.runtime.apply import apply_plan
-from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.base.config.cluster import Cluster
 from tasks.base.run import task
@@ -40,8 +39,6 @@ _publish_metrics = task("publish-metrics")(publish_host_metrics)
 
 @cluster_flow(PruneDataDirs)
 def prune_data_dirs(cluster: Cluster, options: PruneDataDirs) -> PruneDataDirsReport:
-    if not options.plan_only:
-        check_confirmation(cluster, options.confirm)
     state = inspect_cluster(cluster)
     if not state.facts:
         raise_host_errors(state.host_errors)

@@ -13,9 +13,9 @@ from flows.declarations.clusters import RemoveMember
 from flows.reports.common import PlanModel
 from flows.reports.members import RemovalReport
 from flows.runtime.apply import apply_plan
-from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.base.config.cluster import Cluster
+from tasks.base.config.commands import find_host
 from tasks.data.cluster.inspect import refresh_state
 from tasks.data.cluster.locking import cluster_lock
 from tasks.data.cluster.needs import check_needs
@@ -25,7 +25,6 @@ from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.plans.model import Phase, Plan, Stage, make_plan
 from tasks.machines.plans.render import publish_plan
 from tasks.operations.membership import removal as phases
-from tasks.operations.membership.checks import find_host
 from tasks.operations.membership.removal import (
     MemberRemoval,
     format_removal_next_step,
@@ -40,8 +39,6 @@ FLOW = RemoveMember.flow.name
 @cluster_flow(RemoveMember)
 def remove_member(cluster: Cluster, options: RemoveMember) -> RemovalReport:
     host = find_host(cluster, options.member)
-    if not options.plan_only:
-        check_confirmation(cluster, options.confirm)
     removal = inspect_for_removal(cluster, host)
     check_file_once(removal.state)
     if removal.entry:  # otherwise, an interrupted run has already changed the member list

@@ -14,7 +14,6 @@ from datetime import UTC, datetime
 from flows.declarations.clusters import RotateCa
 from flows.reports.common import PlanModel, PlannedReport
 from flows.runtime.apply import apply_plan
-from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message, Options
@@ -50,8 +49,6 @@ RENEW_ONLY_IF_NEARLY_EXPIRED = 0.01
 @cluster_flow(RotateCa)
 def rotate_ca(cluster: Cluster, options: RotateCa) -> PlannedReport:
     stage = options.stage
-    if not options.plan_only:
-        check_confirmation(cluster, options.confirm)
     whole_state = state = inspect_cluster(cluster)
     hosts_ca = decide_cluster_ca(cluster.with_only_hosts(state.facts), state.facts, None)
     rotation = read_ca_rotation(cluster.pki, hosts_ca.pem_to_import)

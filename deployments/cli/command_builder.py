@@ -150,12 +150,8 @@ def build_flow_command(options_class: type[FlowOptions]) -> click.Command:
 
         parameters = {key: list(value) if isinstance(value, tuple) else value for key, value in values.items()}
         parameters = {key: value for key, value in parameters.items() if value is not None}
-        options_class.from_parameters(parameters)  # report invalid parameters now, not seconds later in the run
-        sys.exit(
-            run_flow_command(
-                options_class.flow.module_name, cluster_name, as_json=as_json, verbose=verbose, parameters=parameters
-            )
-        )
+        options = options_class.from_parameters(parameters)
+        sys.exit(run_flow_command(options, cluster_name, as_json=as_json, verbose=verbose, parameters=parameters))
 
     decorators: list[Callable[[Any], Any]] = [cluster_argument]
     decorators += [

@@ -18,6 +18,8 @@ from deployments.cli.imports import importing_modules
 from deployments.cli.library_output import show_prefect_log
 from deployments.cli.output import print_error, print_message, print_report, show_progress
 from deployments.server.api import PrefectApi, apply_prefect_settings, find_prefect_api
+from flows.declarations.options import FlowOptions
+from flows.runtime.option_checks import check_command_line
 from tasks.base.config.load import load_cluster
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.progress import EARLY_PROGRESS_SECONDS, report_if_slow
@@ -34,24 +36,23 @@ API_TIMEOUT_BEFORE_RUN, API_TIMEOUT_AFTER_RUN = 3.0, 5.0
 
 
 def run_flow_command(
-    module_name: str, cluster_name: str, *, as_json: bool, verbose: bool, parameters: Mapping[str, Any]
+    options: FlowOptions, cluster_name: str, *, as_json: bool, verbose: bool, parameters: Mapping[str, Any]
 ) -> int:
     """Run a flow and print its report; returns the exit code.
 
     Args:
-        module_name: The flow's module in ``flows``, which is also the name of its function.
-        parameters: The flow's options by name, as in Prefect.
+        parameters: The same options by name, as in Prefect.
     """
     has_started = threading.Event()
     try:
         _interrupt_on_signals()
-        # Problems in the file are reported before any import that takes time.
+        # Problems in the file and in the options are reported before any import that takes time.
         cluster = load_cluster(cluster_name).cluster
+        check_command_line(cluster, options)
         with show_progress(verbose=verbose, quiet=as_json) as progress:
             known_api = find_prefect_api(os.environ, Path.cwd())
             api = _find_responding_api(known_api, verbose)
-            flow = _end_with_error_on_signals(import_flow(module_name), has_started)
-            options = flow.options_class.from_parameters(parameters)
+            flow = _end_with_error_on_signals(import_flow(options.flow.module_name), has_started)
             if api:
                 flow.check_input(cluster, options)
                 with ExitStack() as start:

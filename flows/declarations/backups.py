@@ -179,6 +179,7 @@ class DisasterRestore(FlowOptions):
             "prod-a --confirm prod-a --reason 'disks lost' --requested-by alice",
             "prod-a --snapshot 'before 2026-11-24T14:30Z' --confirm prod-a",
         ),
+        confirmation="or approval",
         unfinished_work="members that it has stopped stay stopped",
     )
     snapshot: str = option(
@@ -425,6 +426,7 @@ class PruneDataDirs(FlowOptions):
         run_name="remove old data directories of {cluster}",
         section="Restore",
         examples=("prod-a --plan", "prod-a --keep 1 --confirm prod-a"),
+        confirmation="required",
         unfinished_work="some old data directories may be left",
     )
     keep: int = option(

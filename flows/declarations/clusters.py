@@ -117,6 +117,7 @@ class AdoptCluster(FlowOptions):
         section="Set up",
         needs="setup",
         examples=("prod-a --plan", "prod-a --confirm prod-a"),
+        confirmation="required",
         unfinished_work="some members may still have their previous setup",
     )
     confirm: str = confirm_option()
@@ -137,6 +138,7 @@ class DestroyCluster(FlowOptions):
         section="Set up",
         needs="setup",
         examples=("prod-a --plan", "prod-a --confirm prod-a"),
+        confirmation="required",
         unfinished_work="some members may be removed, and others not",
     )
     confirm: str = confirm_option("nothing is removed")
@@ -161,6 +163,7 @@ class AddMember(FlowOptions):
         run_name="add {member} to {cluster}",
         section="Maintain",
         examples=("prod-a --plan", "prod-a --confirm prod-a", "prod-a etcd-04 --confirm prod-a"),
+        confirmation="required",
         unfinished_work="the new member may not have joined yet",
     )
     member: str = option("Name of the new member, as in the cluster file; by default all new hosts.", "", argument=True)
@@ -187,6 +190,7 @@ class RemoveMember(FlowOptions):
         section="Maintain",
         needs="setup",
         examples=("prod-a etcd-05 --plan", "prod-a etcd-05 --confirm prod-a"),
+        confirmation="required",
         unfinished_work="the member may still be listed, or still be installed",
     )
     member: str = option("Name of the member in the cluster file.", argument=True)
@@ -207,6 +211,7 @@ class ReplaceMember(FlowOptions):
         section="Restore",
         deployment="shared",
         examples=("prod-a etcd-02 --plan", "prod-a etcd-02 --confirm prod-a"),
+        confirmation="or approval",
         unfinished_work="the member may be stopped or removed, and not rebuilt yet",
     )
     member: str = option("Name of the member in the cluster file; its host may be a new machine.", argument=True)
@@ -309,6 +314,7 @@ class RotateCa(FlowOptions):
         section="Maintain",
         needs="setup",
         examples=("prod-a --stage trust --plan", "prod-a --stage trust --confirm prod-a"),
+        confirmation="required",
         unfinished_work="some members may not have reached this stage",
     )
     stage: Literal["trust", "issue", "retire"] = option(

@@ -31,6 +31,8 @@ class FlowInfo:
         daily_parameters: For a flow with an hourly schedule: the parameters of one more run a day.
         needs: What it can't do without: ``members`` that respond, also with `endpoints`; ``hosts`` with SSH access; or
             a ``setup`` by etcd-flows.
+        confirmation: Whether each run that is no plan needs the cluster's name in the option ``confirm``. With
+            ``or approval``, a run of a deployment is left to the flow, which asks for an approval instead.
         applies_to: Whether the flow can be used with a cluster.
         skip_if_late: Whether a scheduled run is skipped if it would start more than an hour late. For flows that
             restart members.
@@ -48,6 +50,7 @@ class FlowInfo:
     scheduled_parameters: Mapping[str, Any] = field(default_factory=dict)
     daily_parameters: Mapping[str, Any] = field(default_factory=dict)
     needs: ClusterCapability = "hosts"
+    confirmation: Literal["", "required", "or approval"] = ""
     applies_to: Callable[[Cluster], bool] = lambda cluster: True
     skip_if_late: bool = False
     always_running: bool = False

@@ -14,9 +14,9 @@ from tasks.base.messages import Message, Options
 from tasks.base.output.progress import emit
 from tasks.base.run import current_run
 from tasks.errors import NotConfirmed
-from tasks.machines.plans.model import Plan
 lazy from flows.runtime.prefect.schedules import describe_run_lateness
 lazy from flows.runtime.prefect.suspend import read_last_approval
+lazy from tasks.machines.plans.model import Plan
 
 _UNNAMED = "an unnamed user"
 #: Leaves room for the second name in a record.

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from tasks.machines.plans.model import Plan
+lazy from tasks.machines.plans.model import Plan
 
 
 @dataclass(frozen=True)

@@ -5,7 +5,6 @@ Each flow has two forms. ``from flows.snapshot_backup import snapshot_backup`` i
 direct form with :func:`import_without_prefect`.
 """
 
-import difflib
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -21,10 +20,10 @@ from flows.runtime.approval_model import ApprovalNeeded
 from flows.runtime.load import load_flow_cluster
 from flows.runtime.needed_sections import FLOWS_THAT_ACCEPT, list_needed_sections
 from flows.runtime.notifications import announce_report, notify_at_end
+from flows.runtime.option_checks import check_declared_confirmation, check_override_names
 from flows.runtime.option_times import check_option_times
 from flows.runtime.prefect.blocks import read_secret_block
 from tasks.base.config.cluster import Cluster
-from tasks.base.config.commands import check_cluster_supports
 from tasks.base.config.current_cluster import use_cluster
 from tasks.base.config.secrets import set_secret_block_reader
 from tasks.base.local.scratch import check_scratch_option
@@ -33,7 +32,6 @@ from tasks.base.output.artifacts import publish_blocks
 from tasks.base.output.progress import report_slow_steps
 from tasks.base.output.report import FlowFailed, Report
 from tasks.base.run import Run, current_run
-from tasks.errors import InputError
 from tasks.health.advice.failed_runs import REPAIR_FLOWS, record_failure
 from tasks.machines.parallel import start_in_daemon_thread
 from tasks.machines.ssh.pool import close_unused_connections, keep_connections_open
@@ -73,12 +71,11 @@ class DirectFlow[OptionsT: FlowOptions, ReportT: Report]:
     def check_input(self, cluster: Cluster, options: OptionsT) -> None:
         """Find typos before a run is created in Prefect, which would show them as failed runs. No host is contacted.
 
+        These are the flow's own checks; those of all flows are in :mod:`flows.runtime.option_checks`.
+
         Raises:
             InputError, Refused: As the run would.
         """
-        check_override_names(options)
-        check_option_times(options, is_deployed=False)
-        check_cluster_supports(cluster, options.flow.needs, options.flow.name)
         if self.check_options:
             set_secret_block_reader(read_secret_block)
             with use_cluster(cluster):
@@ -105,6 +102,7 @@ class DirectFlow[OptionsT: FlowOptions, ReportT: Report]:
                     _remember_failure(loaded_cluster, options),
                 ):
                     with notify_at_end(loaded_cluster, options):
+                        check_declared_confirmation(loaded_cluster, options)
                         report = self.function(loaded_cluster, options)
                         announce_report(loaded_cluster, options, report)
                     self._publish_report(loaded_cluster, report)
@@ -216,23 +214,3 @@ def import_without_prefect(module_name: str) -> DirectFlow[Any, Report]:
     finally:
         _skips_prefect.reset(token)
     return get_direct_flow(getattr(module, module_name))
-
-
-def check_override_names(options: FlowOptions) -> None:
-    """Validate the names of the safety checks to override.
-
-    Raises:
-        InputError: A name is unknown.
-    """
-    for declared in options.options():
-        if declared.name != "accept" or not declared.choices:
-            continue
-        known = tuple(declared.choices())
-        for word in getattr(options, declared.name):
-            if word not in known:
-                similar_names = difflib.get_close_matches(word.lower(), known, 1)
-                remedy = f"did you mean {similar_names[0]}?" if similar_names else "use the name shown in the refusal"
-                raise InputError(
-                    f"there is no safety check {word!r}; the ones that you can override are: {', '.join(known)}",
-                    remedy=remedy,
-                )

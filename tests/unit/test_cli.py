@@ -50,6 +50,26 @@ def test_help_version_and_completion_import_nothing_heavy(words: tuple[str, ...]
     assert not imported & {"prefect", "pydantic", "fabric", "paramiko", "etcd3", "grpc", "cryptography", "rich"}
 
 
+@pytest.mark.parametrize(
+    ("words", "exit_code", "text"),
+    [
+        *((flow, 3, "confirmation is missing") for flow in ("disaster-restore", "destroy-cluster", "add-member")),
+        ("replace-member etcd-01 --confirm prod-b", 3, "confirmation is 'prod-b'"),
+        ("remove-member etcd-09", 2, "has no member 'etcd-09'"),
+        ("disaster-restore --plan --accept corupt", 2, "did you mean corrupt?"),
+    ],
+)
+def test_a_command_is_refused_before_its_flow_is_imported(
+    tmp_path: Path, words: str, exit_code: int, text: str
+) -> None:
+    (tmp_path / "prod-a.yaml").write_text(VALID_CLUSTER_FILE.replace("192.0.2.", "127.0.2."))
+    command, *options = words.split()
+    result = run_cli(command, "prod-a.yaml", *options, cwd=tmp_path, PYTHONPROFILEIMPORTTIME="1")
+    assert (result.returncode, text in result.stderr) == (exit_code, True), result.stderr[-500:]
+    assert "flows.runtime.option_checks" in result.stderr
+    assert "tasks.machines" not in result.stderr
+
+
 @pytest.mark.parametrize("command", ["logs", "restores", "snapshots_list", "snapshots_show", "validate"])
 def test_short_commands_import_neither_certificates_nor_operations(command: str) -> None:
     script = f"import sys, deployments.cli.commands.{command}; print(*sys.modules)"

@@ -19,7 +19,7 @@ from deployments.cli.command_builder import (
 )
 from deployments.cli.output import print_report
 from tasks.base.config.cluster import Host
-from tasks.base.config.commands import check_cluster_supports
+from tasks.base.config.commands import check_cluster_supports, find_host
 from tasks.base.config.times import parse_time_or_age
 from tasks.base.output.blocks import Block, Text, Tone
 from tasks.base.output.errors import ErrorDetails
@@ -28,7 +28,6 @@ from tasks.errors import to_single_line
 from tasks.machines.hosts.kinds import get_host_kind
 from tasks.machines.parallel import in_thread, run_on_hosts
 from tasks.machines.ssh.shell import close_all_connections, open_shell
-lazy from tasks.operations.membership.checks import find_host
 
 
 class LogLine(ReportPart):

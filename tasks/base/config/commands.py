@@ -1,8 +1,20 @@
 """The commands for a cluster: whether its file permits one, and how messages name those that need more than a name."""
 
-from tasks.base.config.cluster import Cluster, ClusterCapability
+from tasks.base.config.cluster import Cluster, ClusterCapability, Host
 from tasks.base.messages import NO_CLUSTER, Command, Message
 from tasks.errors import InputError
+
+
+def find_host(cluster: Cluster, name: str) -> Host:
+    """Return the host of a member.
+
+    Raises:
+        InputError: The cluster file has no such member.
+    """
+    names = [host.name for host in cluster.hosts]
+    if name not in names:
+        raise InputError(f"{cluster.name} has no member {name!r}", remedy=f"use one of {', '.join(names)}")
+    return cluster.host(name)
 
 
 def build_member_command(cluster: Cluster, flow: str, member: str, *options: str) -> Command:

@@ -10,7 +10,7 @@ from tasks.base.output.units import plural
 from tasks.data.cluster.disk_space import required_bytes_for_data
 from tasks.data.cluster.quorum import Quorum
 from tasks.data.cluster.state import ClusterState
-from tasks.errors import EtcdFlowsError, InputError, Refused
+from tasks.errors import EtcdFlowsError, Refused
 from tasks.machines.etcd.members import MemberListEntry
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.hosts.kinds import get_host_kind
@@ -19,19 +19,6 @@ from tasks.machines.install.identity import latest_host_timeline
 from tasks.machines.install.unmanaged import member_conflict_errors, unmanaged_etcd_errors
 from tasks.machines.releases.etcd_versions import minor_version_of
 from tasks.operations.shared_steps.host_checks import disk_space_errors, host_ownership_errors
-
-
-def find_host(cluster: Cluster, member: str) -> Host:
-    """Find the host of a member by name.
-
-    Raises:
-        InputError: The cluster file has no such member.
-    """
-    for host in cluster.hosts:
-        if host.name == member:
-            return host
-    names = ", ".join(host.name for host in cluster.hosts)
-    raise InputError(f"the cluster file has no member {member!r}", remedy=f"members are {names}")
 
 
 def check_host_reachable(state: ClusterState, host: Host) -> None:

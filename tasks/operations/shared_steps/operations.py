@@ -44,18 +44,6 @@ POLL_SECONDS = 2.0
 _READ_BOOT_ID = "cat /proc/sys/kernel/random/boot_id"
 
 
-def find_host(cluster: Cluster, name: str) -> Host:
-    """Return the host of a member.
-
-    Raises:
-        InputError: The cluster file has no such member.
-    """
-    names = [host.name for host in cluster.hosts]
-    if name not in names:
-        raise InputError(f"{cluster.name} has no member {name!r}", remedy=f"use one of {', '.join(names)}")
-    return cluster.host(name)
-
-
 def list_members_leader_last(cluster: Cluster) -> list[str]:
     """Return the names of all members, in the order in which restarting them moves the leadership only once."""
     statuses = inspect_cluster(cluster).statuses

@@ -43,7 +43,7 @@ def parse(words: list[str]) -> None:
     """Parse a command as the command line does, without running it."""
     from deployments.cli.main import main
     from flows.declarations import FLOWS
-    from flows.runtime.cluster_flow import check_override_names
+    from flows.runtime.option_checks import check_override_names
 
     command: click.Command = main
     name, *rest = "etcd-flows", *words

@@ -5,7 +5,7 @@ import pytest
 from flows.declarations.backups import DisasterRestore, RestoreKeys, SnapshotBackup
 from flows.declarations.clusters import BootstrapCluster, ReplaceMember
 from flows.declarations.options import FlowOptions
-from flows.runtime.cluster_flow import check_override_names
+from flows.runtime.option_checks import check_override_names
 from flows.runtime.prefect.flow import MAX_RUN_NAME_LENGTH, format_flow_run_name
 from tasks.errors import InputError
 
