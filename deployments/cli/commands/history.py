@@ -2,6 +2,7 @@
 
 import math
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 
 import click
@@ -15,7 +16,7 @@ from deployments.cli.commands.history_report import (
     KeyHistoryEntry,
     format_iso_time,
 )
-from deployments.cli.commands.history_values import print_changes, print_version
+from deployments.cli.commands.history_values import print_changes, print_version, read_changes
 from deployments.cli.options import show_secrets_option
 from deployments.cli.output import print_message, print_report
 from flows.declarations.backups import RestoreKeys
@@ -97,10 +98,11 @@ def run_history(
         if not (diff or show):
             report = build_history_report(cluster, members, selection, target)
             return print_report(report, as_json=as_json)
-        history = read_key_history(cluster, members, selection, target, _warn)
-    formatter = ValueFormatter(show_secrets, kubernetes_prefix)
-    if diff:
-        return print_changes(cluster, members.cluster_id, history, diff, formatter)
+        formatter = ValueFormatter(show_secrets, kubernetes_prefix)
+        read_history = partial(read_key_history, cluster, members, selection, target)
+        if diff:
+            return print_changes(cluster, members.cluster_id, read_changes(read_history, diff, _warn), formatter)
+        history = read_history(_warn, lambda revision, item: item if revision == show else None)
     return print_version(history.versions, show, out, formatter)
 
 

@@ -1,21 +1,24 @@
 """``etcd-flows history --show`` and ``--diff``: the value of a version, and what changes did to values."""
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 
 from deployments.cli.output import print_data, print_message
 from tasks.base.config.cluster import Cluster
 from tasks.base.local.output_files import OutputFile, write_output_files
-from tasks.base.messages import Message
+from tasks.base.messages import Message, Wording
 from tasks.base.output.keys import format_key
 from tasks.base.output.units import format_size, format_time
-from tasks.data.cluster.keyspace import single_key_range
 from tasks.errors import EtcdFlowsError, InputError
-from tasks.operations.undo.history import KeyHistory, KeyVersion
+from tasks.operations.undo.history import KeyHistory, KeyVersion, VersionReducer
 from tasks.operations.undo.source import KeySource, open_keyspaces
 from tasks.operations.undo.undo import parse_undo_range, resolve_revision_range
 from tasks.operations.undo.value_text import ValueFormatter, ValueNotShown
+
+#: A version, after the one of the same key that is listed before it.
+type VersionPair = tuple[KeyVersion | None, KeyVersion]
 
 
 def print_version(versions: Sequence[KeyVersion], revision: int, out: Path | None, formatter: ValueFormatter) -> int:
@@ -44,22 +47,40 @@ def print_version(versions: Sequence[KeyVersion], revision: int, out: Path | Non
     return 0
 
 
-def print_changes(cluster: Cluster, cluster_id: str, history: KeyHistory, text: str, formatter: ValueFormatter) -> int:
-    """Print what each change in a range did to its value, oldest first; returns the exit code.
+def read_changes(
+    read_history: Callable[[Callable[[Wording], None], VersionReducer], KeyHistory],
+    text: str,
+    warn: Callable[[Wording], None],
+) -> list[VersionPair]:
+    """Return the changes in a range, oldest first. The history is read twice, so that only their values are kept.
 
     Args:
-        cluster_id: etcd's id of the running cluster.
         text: Revisions or times; see :func:`tasks.operations.undo.undo.parse_undo_range`.
 
     Raises:
         InputError: None of the keys was changed then.
     """
-    first, last = resolve_revision_range(history, *parse_undo_range(text))
-    changes = [pair for pair in _pair_with_previous(history.versions) if first <= pair[1].revision <= last]
-    if not changes:
+    bounds = parse_undo_range(text)
+    outline = read_history(warn, lambda _, item: replace(item, value=b""))
+    first, last = resolve_revision_range(outline, *bounds)
+    pairs = _pair_with_previous(outline.versions, first, last)
+    needed = {(version.revision, version.key) for pair in pairs for version in pair if version}
+    if needed:
+        history = read_history(lambda _: None, lambda revision, item: item if (revision, item.key) in needed else None)
+        pairs = _pair_with_previous(history.versions, first, last)
+    if not pairs:
         raise InputError(
             f"the selection has no version at {text}", remedy="use revisions that are listed without --diff"
         )
+    return pairs
+
+
+def print_changes(cluster: Cluster, cluster_id: str, changes: Sequence[VersionPair], formatter: ValueFormatter) -> int:
+    """Print what each change did to its value; returns the exit code.
+
+    Args:
+        cluster_id: etcd's id of the running cluster.
+    """
     # Usually, the previous version is much older than the history: Kubernetes compacts it every five minutes.
     unlisted = [version for previous, version in changes if previous is None and _has_unlisted_predecessor(version)]
     old_values = _read_previous_values(cluster, cluster_id, unlisted) if unlisted else {}
@@ -75,11 +96,12 @@ def print_changes(cluster: Cluster, cluster_id: str, history: KeyHistory, text: 
     return 0
 
 
-def _pair_with_previous(versions: Sequence[KeyVersion]) -> list[tuple[KeyVersion | None, KeyVersion]]:
-    """Each version, oldest first, after the one of the same key that is listed before it."""
-    pairs, latest = list[tuple[KeyVersion | None, KeyVersion]](), dict[bytes, KeyVersion]()
+def _pair_with_previous(versions: Sequence[KeyVersion], first: int, last: int) -> list[VersionPair]:
+    """The versions of a range of revisions, oldest first."""
+    pairs, latest = list[VersionPair](), dict[bytes, KeyVersion]()
     for version in reversed(versions):
-        pairs.append((latest.get(version.key), version))
+        if first <= version.revision <= last:
+            pairs.append((latest.get(version.key), version))
         latest[version.key] = version
     return pairs
 
@@ -94,7 +116,7 @@ def _read_previous_values(cluster: Cluster, cluster_id: str, versions: Collectio
     try:
         with ExitStack() as stack:
             keyspace = open_keyspaces(stack, cluster, source).snapshot
-            return {item.key: item.value for item in keyspace.items(single_key_range(v.key) for v in versions)}
+            return {item.key: item.value for item in keyspace.read_keys(version.key for version in versions)}
     except EtcdFlowsError as error:
         print_message(Message("previous values can't be read: ", error.message), "warning", stderr=True)
         return {}

@@ -5,21 +5,21 @@ it 100 ms, and a thousand such pages slow down all clients (source: treeIndex.Re
 keys are read first, without values and many at a time; then the values, in ranges no larger than one page.
 """
 
-from bisect import bisect_right
 from collections import Counter
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from itertools import groupby
 from pathlib import Path
-from typing import Literal
+from typing import Literal, Protocol
 
 from tasks.base.config.recovery_target import parse_recovery_target
 from tasks.base.local.scratch import local_scratch_directory
 from tasks.base.messages import Command, Message, Wording
 from tasks.data.snapshots import CatalogEntry, Repository
-from tasks.errors import HostError, InputError, TransientHostError
+from tasks.errors import InputError, RequestTooLarge, TransientHostError
 from tasks.machines.etcd.client import EtcdClient
-from tasks.machines.etcd.errors import HistoryCompacted
+from tasks.machines.etcd.errors import DatabaseFull, HistoryCompacted
 from tasks.machines.etcd.failover import MemberClients
 from tasks.machines.etcd.key_ranges import prefix_range_end
 from tasks.machines.etcd.leases import GrantedLease
@@ -38,8 +38,18 @@ FIRST_KEYS_ONLY_PAGE, MAX_KEYS_ONLY_PAGE = 1024, 16384
 #: cluster.
 TARGET_PAGE_BYTES = 2 << 20
 
-#: Reads a page: first key, end (None: all), maximum number of keys, revision, whether without values.
-PageReader = Callable[[bytes, bytes | None, int, int, bool], KeyPage]
+#: Single keys in one request: etcd's default for max-txn-ops.
+MAX_KEYS_PER_REQUEST = 128
+
+
+class KeyReader(Protocol):
+    """The requests of :class:`~tasks.machines.etcd.client.EtcdClient` that read keys."""
+
+    def page(self, start: bytes, end: bytes | None, limit: int, revision: int, keys_only: bool) -> KeyPage:
+        """The first keys of a range."""
+
+    def read(self, keys: Sequence[bytes], *, revision: int) -> tuple[KeyValue | None, ...]:
+        """Single keys; None for each that does not exist."""
 
 
 @dataclass(frozen=True)
@@ -48,7 +58,7 @@ class Keyspace:
 
     name: str  # a snapshot's id, or ``now``
     revision: int  # never 0
-    read_page: PageReader = field(repr=False)
+    reader: KeyReader = field(repr=False)
     notes: tuple[Wording, ...] = ()  # shown before it is restored
     member: EtcdClient | None = field(default=None, repr=False)  # the temporary member that serves a snapshot
     # The leases of a snapshot, if they were asked for.
@@ -61,7 +71,7 @@ class Keyspace:
 
     def read_key(self, key: bytes) -> KeyValue | None:
         """Read one key; None if it does not exist. Raises the same as :meth:`items`."""
-        return next(self.items([single_key_range(key)]), None)
+        return next(self.read_keys([key]), None)
 
     def get(self, key: bytes) -> bytes | None:
         """The value of :meth:`read_key`."""
@@ -69,15 +79,24 @@ class Keyspace:
         return item.value if item else None
 
     def read_keys(self, keys: Iterable[bytes]) -> Iterator[KeyValue]:
-        """Read those of many keys that exist, in order. Neighbors share a request. Raises the same as :meth:`items`."""
-        wanted, first, limit = sorted(set(keys)), 0, FIRST_PAGE_KEYS
-        while batch := wanted[first : first + MAX_PAGE_KEYS]:
-            page, batch_keys = self._read_page(batch[0], batch[-1] + b"\0", limit), set(batch)
-            items = [item for item in page.items if item.key in batch_keys]
-            yield from items
-            first += bisect_right(batch, page.items[-1].key) if page.more and page.items else len(batch)
-            # Where few of the keys are wanted, large pages would only carry the others.
-            limit = min(next_page_limit(page), FIRST_PAGE_KEYS * max(len(items), 1))
+        """Read those of any number of keys that exist, in order, many per request. Raises the same as :meth:`items`."""
+        wanted, first, limit, most = sorted(set(keys) - {b""}), 0, FIRST_PAGE_KEYS, MAX_KEYS_PER_REQUEST
+        while batch := wanted[first : first + min(limit, most)]:
+            try:
+                page = self._read_batch(batch)
+            except RequestTooLarge, DatabaseFull:  # max-txn-ops is lower; a full etcd 3.5 refuses any transaction
+                if len(batch) == 1:
+                    raise
+                most = len(batch) // 2
+                continue
+            yield from page.items
+            first, limit = first + len(batch), next_page_limit(page) if page.items else most
+
+    def _read_batch(self, keys: Sequence[bytes]) -> KeyPage:
+        if len(keys) == 1:
+            return self._read_page(keys[0], keys[0] + b"\0", 1)
+        with _translate_compaction(self.name):
+            return KeyPage(tuple(filter(None, self.reader.read(keys, revision=self.revision))), False, self.revision)
 
     def items(self, spans: Iterable[KeyRange]) -> Iterator[KeyValue]:
         """Read the keys of some ranges, in order within each; only one page is in memory at a time.
@@ -87,6 +106,13 @@ class Keyspace:
             SnapshotError: The snapshot can't be read without a password.
             HostError: A member refused the request.
         """
+        for is_single, group in groupby(spans, lambda span: span == single_key_range(span.start)):
+            if is_single:
+                yield from self.read_keys(span.start for span in group)
+            else:
+                yield from self._read_ranges(group)
+
+    def _read_ranges(self, spans: Iterable[KeyRange]) -> Iterator[KeyValue]:
         limit = FIRST_PAGE_KEYS
         for span in spans:
             page = self._read_page(span.start, span.end, limit)
@@ -113,15 +139,13 @@ class Keyspace:
         return limit
 
     def _read_page(self, start: bytes, end: bytes | None, limit: int, *, keys_only: bool = False) -> KeyPage:
-        try:
-            return self.read_page(start, end, limit, self.revision, keys_only)
-        except HostError as error:
-            raise _translate_read_error(error, self.name) from error
+        with _translate_compaction(self.name):
+            return self.reader.page(start, end, limit, self.revision, keys_only)
 
 
 def current_keyspace(members: MemberClients) -> Keyspace:
     """All keys at the cluster's current revision; readable until the cluster compacts it."""
-    return Keyspace("now", members.page(b"", None, 1, 0).revision, members.page)
+    return Keyspace("now", members.page(b"", None, 1, 0).revision, members)
 
 
 def keyspace_at(members: MemberClients, target: str) -> Keyspace | None:
@@ -143,7 +167,7 @@ def keyspace_at(members: MemberClients, target: str) -> Keyspace | None:
         members.page(b"\0", b"\1", 1, revision, keys_only=True)
     except HistoryCompacted:
         return None
-    return Keyspace(f"revision {revision}", revision, members.page)
+    return Keyspace(f"revision {revision}", revision, members)
 
 
 def _key_after(page: KeyPage) -> bytes:
@@ -157,14 +181,16 @@ def next_page_limit(page: KeyPage, least: int = FIRST_PAGE_KEYS, most: int = MAX
     return max(least, min(most, TARGET_PAGE_BYTES * len(page.items) // max(page_bytes, 1)))
 
 
-def _translate_read_error(error: HostError, name: str) -> HostError:
-    if isinstance(error, HistoryCompacted):
-        return TransientHostError(
+@contextmanager
+def _translate_compaction(name: str) -> Iterator[None]:
+    try:
+        yield
+    except HistoryCompacted as error:
+        raise TransientHostError(
             f"the cluster compacted revisions while {name} was read",
             state="nothing was changed",
             remedy="run it again; if that does not help, select fewer keys",
-        )
-    return error
+        ) from error
 
 
 KeyChangeKind = Literal["added", "changed", "removed", "unchanged"]
@@ -243,7 +269,7 @@ def open_snapshot_keyspace(
         fetched = repository.fetch(entry, scratch_dir / "snapshot.db")
         leases = fetched.contents.leases if with_leases else ()
         with fetched.serve_and_remove(tools) as (client, revision):
-            yield Keyspace(fetched.name, revision, client.page, fetched.notes, client, leases)
+            yield Keyspace(fetched.name, revision, client, fetched.notes, client, leases)
 
 
 @dataclass(frozen=True)

@@ -359,13 +359,14 @@ class EtcdClient(MemberConnection):
         )
         return bool(self._send("transaction", self._raw.kvstub.Txn, request).succeeded)
 
-    def read(self, keys: Sequence[bytes], keys_only: bool = False) -> tuple[KeyValue | None, ...]:
+    def read(self, keys: Sequence[bytes], keys_only: bool = False, *, revision: int = 0) -> tuple[KeyValue | None, ...]:
         """Read single keys in one request, at most 128 (etcd's max-txn-ops); None for each that does not exist.
 
         Args:
             keys_only: Whether to leave the values empty.
+            revision: Revision to read; 0 for the newest.
         """
-        operations = [_rpc.RequestOp(request_range=_rpc.RangeRequest(key=key, keys_only=keys_only)) for key in keys]
+        operations = [{"request_range": {"key": key, "keys_only": keys_only, "revision": revision}} for key in keys]
         response = self._send("get", self._raw.kvstub.Txn, _rpc.TxnRequest(success=operations))
         results = (result.response_range.kvs for result in response.responses)
         return tuple(key_value_from_proto(kvs[0]) if kvs else None for kvs in results)

@@ -82,6 +82,8 @@ def error_from_refusal(message: str, response: str, host: str | None) -> HostErr
         return DatabaseFull(message, host=host, state="the cluster refuses writes", remedy=remedy)
     if any(phrase in response for phrase in _TOO_LARGE_PHRASES):
         return RequestTooLarge(message, host=host, remedy=_request_limit_remedy())
+    if "too many operations in txn" in response:
+        return RequestTooLarge(message, host=host, remedy="start all members with a higher --max-txn-ops")
     return None
 
 

@@ -1,11 +1,11 @@
 """Requests for keys that any member can answer: if one does not respond, the next one is asked."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from tasks.base.polling import poll_for
 from tasks.errors import TransientHostError
 lazy from tasks.machines.etcd.client import EtcdClient
-lazy from tasks.machines.etcd.rpc import KeyPage
+lazy from tasks.machines.etcd.rpc import KeyPage, KeyValue
 
 #: Seconds for which a request is retried, on one member after the other: an election takes a few seconds.
 REQUEST_RETRY_SECONDS = 30.0
@@ -51,3 +51,7 @@ class MemberClients:
     def page(self, start: bytes, end: bytes | None, limit: int, revision: int, keys_only: bool = False) -> KeyPage:
         """See :meth:`tasks.machines.etcd.client.EtcdClient.page`."""
         return self.call_with_failover(lambda client: client.page(start, end, limit, revision, keys_only))
+
+    def read(self, keys: Sequence[bytes], keys_only: bool = False, *, revision: int = 0) -> tuple[KeyValue | None, ...]:
+        """See :meth:`tasks.machines.etcd.client.EtcdClient.read`."""
+        return self.call_with_failover(lambda client: client.read(keys, keys_only, revision=revision))

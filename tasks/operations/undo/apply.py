@@ -37,7 +37,7 @@ WAVE_PAUSE_SECONDS = 3.0
 #: after 30 to 60 s (the backoff of the Reflector in k8s.io/client-go).
 DEFINITION_PAUSE_SECONDS = 65.0
 
-#: If fewer than one in this many selected keys of the snapshot are written, they are read one by one, not in ranges.
+#: If fewer than one in this many selected keys of the snapshot are written, they are read by name, not in ranges.
 _SPARSE_RATIO = 8
 _MAX_LISTED_KEYS = 100
 
@@ -156,7 +156,7 @@ def _count_lost_keys(
         if planned_write.sha256 and planned_write.key not in progress.unwritten
     )
     while keys := list(islice(puts, limits.operations)):
-        for key, item in zip(keys, live.call_with_failover(methodcaller("read", keys, keys_only=True)), strict=True):
+        for key, item in zip(keys, live.read(keys, keys_only=True), strict=True):
             # Kubernetes may only have marked it so far; that is a change after the one that has created the key.
             may_be_marked = item is not None and key in plan.waves and item.mod_revision != item.create_revision
             if item is None or (may_be_marked and parse_kubernetes_metadata(live.get(key) or b"").terminating):
@@ -280,9 +280,7 @@ def _drop_changed_keys(
 ) -> list[ConditionalWrite]:
     """Count keys that were changed since the plan was created, and return the writes that have to be tried again."""
     pending = {write.key: write for write in writes}
-    current_items = dict(
-        zip(pending, live.call_with_failover(methodcaller("read", [*pending], keys_only=True)), strict=True)
-    )
+    current_items = dict(zip(pending, live.read([*pending], keys_only=True), strict=True))
     changed_keys = [
         key
         for key, current in current_items.items()
@@ -295,9 +293,7 @@ def _drop_changed_keys(
         if current_items[key] and (pending[key].value is not None or planned[key].current_state)
     ]
     if keys_to_compare:
-        current_items |= zip(
-            keys_to_compare, live.call_with_failover(methodcaller("read", keys_to_compare)), strict=True
-        )
+        current_items |= zip(keys_to_compare, live.read(keys_to_compare), strict=True)
     for key in changed_keys:
         current, write = current_items[key], pending.pop(key)
         if _has_planned_state(current, write.value):

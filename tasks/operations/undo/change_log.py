@@ -21,7 +21,14 @@ from tasks.errors import EtcdFlowsError
 from tasks.machines.etcd.failover import MemberClients
 from tasks.machines.etcd.rpc import KeyValue
 from tasks.operations.undo.changes import Change, ChangeClassifier, estimate_times
-from tasks.operations.undo.history import KeyEventKind, KeyHistory, KeyVersion, abridge_value, read_key_history
+from tasks.operations.undo.history import (
+    KeyEventKind,
+    KeyHistory,
+    KeyVersion,
+    abridge_item,
+    abridge_value,
+    read_key_history,
+)
 from tasks.operations.undo.plan import iter_started_plans, key_plans_dir
 from tasks.operations.undo.selection import KeySelection, select_all_keys
 from tasks.operations.undo.source import KeySource, open_keyspaces
@@ -114,10 +121,7 @@ def read_change_log(
 
 
 def _reduce_version(selection: KeySelection, until: int, revision: int, item: KeyValue) -> KeyValue | None:
-    if not _is_needed(selection, until, revision, item):
-        return None
-    value = abridge_value(item.key, item.value, selection.registry)
-    return item if value is item.value else replace(item, value=value)
+    return abridge_item(item, selection.registry) if _is_needed(selection, until, revision, item) else None
 
 
 def _is_needed(selection: KeySelection, until: int, revision: int, item: KeyValue) -> bool:
@@ -220,7 +224,7 @@ class _PreviousVersions:
         return self._to_version(item) if item else None
 
     def _get_state_before(self, version: KeyVersion) -> Keyspace:
-        return Keyspace(f"revision {version.revision - 1}", version.revision - 1, self._members.page)
+        return Keyspace(f"revision {version.revision - 1}", version.revision - 1, self._members)
 
     def _to_version(self, item: KeyValue) -> KeyVersion:
         event: KeyEventKind = "terminating" if parse_kubernetes_metadata(item.value).terminating else "changed"

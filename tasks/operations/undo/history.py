@@ -4,7 +4,7 @@ import math
 import sys
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from hashlib import sha256
 from itertools import accumulate
@@ -48,6 +48,12 @@ def abridge_value(key: bytes, value: bytes, registry: str) -> bytes:
     digest = ValueDigest(sha256(value).digest())
     digest.size = len(value)
     return digest
+
+
+def abridge_item(item: KeyValue, registry: str) -> KeyValue:
+    """Return the same key with the value of :func:`abridge_value`."""
+    value = abridge_value(item.key, item.value, registry)
+    return item if value is item.value else replace(item, value=value)
 
 
 @dataclass(frozen=True)

@@ -16,7 +16,7 @@ from tasks.data.kubernetes.keys import (
 from tasks.errors import InputError
 from tasks.machines.etcd.leases import GrantedLease
 
-#: Up to this number, keys are read one by one; more of them are read in ranges.
+#: Up to this number, keys are read by name; more of them are read in ranges.
 _MAX_SINGLE_KEYS = 1000
 
 

@@ -16,7 +16,7 @@ from tasks.machines.etcd.connect import connect_to_members
 from tasks.operations.undo.changes import NEARBY_REVISIONS
 from tasks.operations.undo.deletions import find_deletions
 from tasks.operations.undo.dependencies import list_container_keys
-from tasks.operations.undo.history import KeyHistory, KeyVersion, find_revision_gaps, read_key_history
+from tasks.operations.undo.history import KeyHistory, KeyVersion, abridge_item, find_revision_gaps, read_key_history
 from tasks.operations.undo.resource_names import resolve_past_resources
 from tasks.operations.undo.selection import KeySelection
 from tasks.operations.undo.undo_options import format_revisions
@@ -131,7 +131,9 @@ def read_changes_to_undo(cluster: Cluster, selection: KeySelection, text: str) -
     first, last = parse_undo_range(text)
     notes = list[Wording]()
     with connect_to_members(cluster) as members:
-        history = read_key_history(cluster, members, selection, first, notes.append)
+        history = read_key_history(
+            cluster, members, selection, first, notes.append, lambda _, item: abridge_item(item, selection.registry)
+        )
         changes = find_changes_to_undo(history, first, last, selection.registry)
         return replace(changes, cluster_id=members.cluster_id, notes=tuple(notes))
 

@@ -302,7 +302,7 @@ def test_resources_are_named_as_with_kubectl(cluster: KubernetesCluster) -> None
     for resource in resources:
         names = [resource["name"], resource["singularName"], resource["kind"], *resource.get("shortNames", ())]
         with cluster.etcd.client() as client:
-            state = Keyspace("now", client.newest_revision(), client.page)
+            state = Keyspace("now", client.newest_revision(), client)
             (plural,) = set(resolve_resources(names, [state], "/registry"))
         assert plural.partition(".")[0] == resource["name"]
 

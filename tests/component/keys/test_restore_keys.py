@@ -324,10 +324,30 @@ def test_pages_and_writes_work_in_every_supported_etcd(version: str, make_member
         assert ([item.key for item in now.items], now.more) == ([b"/most/001", b"/most/002"], True)
         before = client.page(b"/most/", b"/most/001", 9, revision=now.revision - 1)
         assert [item.key for item in before.items] == [b"/most/000"]
+        space, keys = Keyspace("now", now.revision - 1, client), [write.key for write in largest_writes]
+        assert [item.key for item in space.read_keys(keys)] == keys[:128]
         assert member.etcdctl("compact", str(now.revision)).returncode == 0
-        space = Keyspace("now", now.revision - 1, client.page)
-        with pytest.raises(TransientHostError, match="compacted"):
-            list(space.items([ALL_KEYS_RANGE]))
+        for compacted_items in (space.items([ALL_KEYS_RANGE]), space.read_keys(keys)):
+            with pytest.raises(TransientHostError, match="compacted"):
+                list(compacted_items)
+
+
+@pytest.mark.parametrize("version", NEWEST_ETCD_VERSIONS.values())
+@pytest.mark.parametrize("setting", ["ETCD_MAX_TXN_OPS=5", "ETCD_QUOTA_BACKEND_BYTES=1"])
+def test_many_keys_are_read_from_a_member_that_limits_transactions(
+    version: str, setting: str, make_members: Callable[..., list[Member]]
+) -> None:
+    (member,) = make_members(version)
+    keys = [b"/some/%02d" % number for number in range(40)]
+    member.start()
+    with member.client() as client:
+        assert client.write_if([ConditionalWrite(key, 0, b"x") for key in keys])
+    member.stop()
+    with Path(member.host.paths.env_file).open("a") as settings:
+        settings.write(f"{setting}\n")
+    member.start()
+    with member.client() as client:
+        assert [item.key for item in Keyspace("now", client.newest_revision(), client).read_keys(keys)] == keys
 
 
 def test_a_member_that_dies_during_the_writes_is_skipped(

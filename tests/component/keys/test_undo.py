@@ -22,7 +22,6 @@ from tasks.data.cluster.keyspace import current_keyspace, keyspace_at
 from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.etcd.connect import connect_to_members
 from tasks.machines.etcd.failover import MemberClients
-from tasks.machines.etcd.rpc import KeyPage
 from tasks.operations.undo.apply import TransactionLimits, apply_key_plan
 from tasks.operations.undo.change_log import read_change_log
 from tasks.operations.undo.compare import compare_keyspaces
@@ -251,11 +250,11 @@ def test_history_needs_neither_a_request_for_each_key_nor_their_values(
     tmp_path: Path, etcd_release_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seeded, keys = create_seeded_cluster(tmp_path, etcd_release_dir), [f"/app/{number:03}" for number in range(600)]
-    read_page, requests = EtcdClient.page, list[object]()
+    send, requests = EtcdClient._send, list[object]()
 
-    def count_and_read_page(*arguments: Any, **options: Any) -> KeyPage:
+    def count_and_send(*arguments: Any, **options: Any) -> Any:
         requests.append(arguments)
-        return read_page(*arguments, **options)
+        return send(*arguments, **options)
 
     try:
         with seeded.client() as client:
@@ -264,7 +263,7 @@ def test_history_needs_neither_a_request_for_each_key_nor_their_values(
                 seeded.member.etcdctl("compact", str(client.put(b"/later", b"")))
                 for batch in batched(keys, 100, strict=True):
                     write(client, dict.fromkeys(batch, value * 100))
-            monkeypatch.setattr(EtcdClient, "page", count_and_read_page)
+            monkeypatch.setattr(EtcdClient, "_send", count_and_send)
             report = json.loads(run("history", str(seeded.file), "--prefix", "/app/", "--json"))
             assert len(requests) < len(keys) / 5
             assert [version["bytes"] for version in report["versions"]] == [500] * len(keys)
@@ -273,8 +272,10 @@ def test_history_needs_neither_a_request_for_each_key_nor_their_values(
                 log = read_change_log(cluster, members, selection, RecoveryTarget(), print)
             assert {(len(change.version.value), len(change.previous or b"")) for change in log.changes} == {(32, 32)}
             for incident in report["incidents"]:
+                requests.clear()
                 plan_report = json.loads(run(*shlex.split(incident["command"])[1:], "--json"))
                 run("restore-keys", str(seeded.file), "--apply", plan_report["plan"], "--confirm", "prod-a")
+                assert len(requests) < len(keys) / 5
             assert {item.value for item in client.get_prefix(b"/app/")} == {b"good" * 100}
             assert "restored by restore-keys" in run("history", str(seeded.file), "--prefix", "/app/")
     finally:

@@ -1,7 +1,7 @@
 """Key spaces and objects for tests."""
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
@@ -28,13 +28,20 @@ class InMemoryKeySpace:
     data: Mapping[bytes, bytes]
     largest_page_bytes: int = 0
     counted_keys: int = 0
+    requests: int = 0
 
-    def __call__(self, start: bytes, end: bytes | None, limit: int, revision: int, keys_only: bool) -> KeyPage:
+    def page(self, start: bytes, end: bytes | None, limit: int, revision: int, keys_only: bool) -> KeyPage:
         keys = [key for key in sorted(self.data) if start <= key and (end is None or key < end)]
         page = tuple(make_key_value(key, b"" if keys_only else self.data[key]) for key in keys[:limit])
         self.largest_page_bytes = max(self.largest_page_bytes, sum(len(item.value) for item in page))
         self.counted_keys += len(keys)
+        self.requests += 1
         return KeyPage(page, len(keys) > limit, revision)
+
+    def read(self, keys: Sequence[bytes], *, revision: int) -> tuple[KeyValue | None, ...]:
+        self.largest_page_bytes = max(self.largest_page_bytes, sum(len(self.data.get(key, b"")) for key in keys))
+        self.requests += 1
+        return tuple(make_key_value(key, self.data[key]) if key in self.data else None for key in keys)
 
 
 def make_keyspace(data: Mapping[bytes, bytes]) -> Keyspace:

@@ -23,7 +23,7 @@ class InMemoryEtcd:
     revision: int = 1
     largest: int = 1 << 30
     refusal: str = "etcdserver: request is too large"
-    sent: list[bytes] = field(default_factory=list)  # keys whose values were read
+    sent: list[bytes] = field(default_factory=list)  # keys whose newest values were read
 
     def page(self, start: bytes, end: bytes | None, limit: int, revision: int, keys_only: bool = False) -> KeyPage:
         items = [self.data[key] for key in sorted(self.data) if start <= key and (end is None or key < end)]
@@ -59,9 +59,9 @@ class InMemoryEtcd:
                 self.put(write.key, write.value)
         return True
 
-    def read(self, keys: Sequence[bytes], keys_only: bool = False) -> tuple[KeyValue | None, ...]:
+    def read(self, keys: Sequence[bytes], keys_only: bool = False, *, revision: int = 0) -> tuple[KeyValue | None, ...]:
         assert len(keys) <= 128
-        self.sent += [] if keys_only else keys
+        self.sent += [] if keys_only or revision else keys
         items = map(self.data.get, keys)
         return tuple(replace(item, value=b"") if item and keys_only else item for item in items)
 
@@ -83,7 +83,7 @@ def make_etcd(values: dict[bytes, bytes], leased: set[bytes] = frozenset()) -> I
 
 def as_snapshot(model: InMemoryEtcd) -> Keyspace:
     """Return the model as the keyspace of a snapshot."""
-    return Keyspace("then", 1, model.page)
+    return Keyspace("then", 1, model)
 
 
 def with_namespaces(model: InMemoryEtcd) -> Callable[[bytes], bytes | None]:

@@ -155,7 +155,7 @@ def plan_example_snapshot_pruning() -> Plan:
 
 def plan_example_key_restore() -> Plan:
     """A deleted key is restored in a cluster of three healthy members."""
-    old_keys = Keyspace("revision 2", 2, plan_model.make_etcd({b"/a": b"1"}).page)
+    old_keys = Keyspace("revision 2", 2, plan_model.make_etcd({b"/a": b"1"}))
     keyspaces = ComparedKeyspaces(old_keys, plan_model.make_etcd({}).live())
     with _bootstrapped_cluster() as state:
         comparison = compare_keys(state.cluster, keyspaces, build_key_selection(prefixes=["/"]), KeyRestorePolicy())

@@ -33,7 +33,7 @@ def store(tmp_path: Path) -> DirectoryStore:
 
 
 def make_keyspaces(old_data: InMemoryEtcd, current_data: InMemoryEtcd) -> ComparedKeyspaces:
-    return ComparedKeyspaces(Keyspace("revision 2", 2, old_data.page), current_data.live())
+    return ComparedKeyspaces(Keyspace("revision 2", 2, old_data), current_data.live())
 
 
 def compare(cluster: Cluster, keyspaces: ComparedKeyspaces, prefix: str = "/") -> KeyComparison:

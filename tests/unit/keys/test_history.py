@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from deployments.cli.commands.history_values import print_changes
+from deployments.cli.commands.history_values import print_changes, read_changes
 from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.messages import Wording
 from tasks.data.snapshots import Repository
@@ -73,7 +73,9 @@ def test_an_unknown_range_of_changes_is_refused(text: str, reason: str) -> None:
 
 def test_a_comparison_with_a_value_from_before_a_restore_says_so(capsys: pytest.CaptureFixture[str]) -> None:
     versions = [KeyVersion(1005, b"/a", "changed", None, b"new"), KeyVersion(13, b"/a", "changed", None, b"old", True)]
-    print_changes(etcd_specs.make_cluster(), "c1", KeyHistory(versions), "1005", ValueFormatter())
+    print_changes(
+        etcd_specs.make_cluster(), "c1", read_changes(lambda *_: KeyHistory(versions), "1005", print), ValueFormatter()
+    )
     heading, _, *lines = capsys.readouterr().out.splitlines()
     assert heading == "revision 1005: /a changed, compared with its value before a restore"
     assert lines == ["  -old", "  +new"]

@@ -1,6 +1,7 @@
 """Reading, merging and counting keys give the same results as dictionaries, for any keys."""
 
 from collections import Counter
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -109,18 +110,19 @@ def test_pages_shrink_for_large_values_and_grow_for_small_ones() -> None:
     assert keyspace.largest_page_bytes <= 3 << 20
 
 
-@pytest.mark.parametrize(("step", "max_requests"), [(1, 30), (7, 30), (100, 61), (5999, 2)])
-def test_many_single_keys_are_read_with_few_requests(step: int, max_requests: int) -> None:
-    data = {b"%04d" % number: b"x" for number in range(6000) if number % 5}
-    wanted, requests = [b"%04d" % number for number in range(1, 6001, step)] + [b"0005"], list[bytes]()
+@pytest.mark.parametrize("step", [1, 7, 100, 5999])
+def test_many_single_keys_are_read_with_few_requests_however_far_apart_they_are(step: int) -> None:
+    member = InMemoryKeySpace({b"%04d" % number: b"x" for number in range(6000) if number % 5})
+    wanted = [b"%04d" % number for number in range(1, 6001, step)] + [b"0005"]
+    items = Keyspace("test", 1, member).items(map(single_key_range, reversed(wanted)))
+    assert [item.key for item in items] == [key for key in wanted if key in member.data]
+    assert member.requests <= 2 + len(wanted) // 128
 
-    def read_page(start: bytes, end: bytes | None, limit: int, revision: int, keys_only: bool) -> KeyPage:
-        requests.append(start)
-        return InMemoryKeySpace(data)(start, end, limit, revision, keys_only)
 
-    items = Keyspace("test", 1, read_page).read_keys(reversed(wanted))
-    assert [item.key for item in items] == [key for key in wanted if key in data]
-    assert len(requests) <= max_requests
+def test_few_large_values_are_read_at_a_time() -> None:
+    member = InMemoryKeySpace({b"%04d" % number: bytes(100_000) for number in range(300)})
+    assert sum(1 for _ in Keyspace("test", 1, member).read_keys(member.data)) == 300
+    assert member.largest_page_bytes <= 3 << 20
 
 
 def test_a_member_counts_few_keys_in_addition_to_those_that_are_read() -> None:
@@ -140,11 +142,11 @@ def test_a_member_counts_few_keys_in_addition_to_those_that_are_read() -> None:
     ids=["compacted", "auth", "other"],
 )
 def test_read_errors_are_translated(message: str, kind: type[Exception]) -> None:
-    def refuse(start: bytes, end: bytes | None, limit: int, revision: int, keys_only: bool) -> KeyPage:
-        raise error_from_refusal(message, message, None) or HostError(message)
-
-    with pytest.raises(kind):
-        list(Keyspace("now", 1, refuse).items([ALL_KEYS_RANGE]))
+    error = error_from_refusal(message, message, None) or HostError(message)
+    keyspace = Keyspace("now", 1, Mock(**{"page.side_effect": error, "read.side_effect": error}))
+    for items in (keyspace.items([ALL_KEYS_RANGE]), keyspace.read_keys([b"a", b"b"])):
+        with pytest.raises(kind):
+            list(items)
 
 
 def test_a_recreated_key_is_recognized() -> None:
