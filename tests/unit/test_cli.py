@@ -18,9 +18,11 @@ import click
 import pytest
 
 from deployments.cli.command_builder import CommandWithExamples
+from deployments.cli.commands.demo import render_demo_cluster_file
 from deployments.cli.main import main
 from deployments.cli.output import show_progress
 from deployments.cli.suggestions import COMMAND_SYNONYMS
+from tasks.base.config.release import DEFAULT_ETCD_VERSION
 from tasks.base.output.progress import emit
 from tests.support.cli.outputs import invoke
 from tests.support.cli.subprocess_runner import CLI, ROOT, VALID_CLUSTER_FILE, run_cli
@@ -62,9 +64,9 @@ def test_help_version_and_completion_import_nothing_heavy(words: tuple[str, ...]
 def test_a_command_is_refused_before_its_flow_is_imported(
     tmp_path: Path, words: str, exit_code: int, text: str
 ) -> None:
-    (tmp_path / "prod-a.yaml").write_text(VALID_CLUSTER_FILE.replace("192.0.2.", "127.0.2."))
+    (tmp_path / "demo.yaml").write_text(render_demo_cluster_file(tmp_path, DEFAULT_ETCD_VERSION))
     command, *options = words.split()
-    result = run_cli(command, "prod-a.yaml", *options, cwd=tmp_path, PYTHONPROFILEIMPORTTIME="1")
+    result = run_cli(command, "demo.yaml", *options, cwd=tmp_path, PYTHONPROFILEIMPORTTIME="1")
     assert (result.returncode, text in result.stderr) == (exit_code, True), result.stderr[-500:]
     assert "flows.runtime.option_checks" in result.stderr
     assert "tasks.machines" not in result.stderr
