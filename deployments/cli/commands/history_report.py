@@ -31,7 +31,7 @@ class KeyHistoryEntry(KeyName):
     def from_version(cls, version: KeyVersion) -> KeyHistoryEntry:
         """Describe a version, without its value."""
         return cls(
-            **KeyName.from_bytes(version.key).model_dump(),
+            **vars(KeyName.from_bytes(version.key)),
             revision=version.revision,
             what=version.what,
             at=format_iso_time(version.at),

@@ -84,7 +84,7 @@ class Keyspace:
         while batch := wanted[first : first + min(limit, most)]:
             try:
                 page = self._read_batch(batch)
-            except RequestTooLarge, DatabaseFull:  # max-txn-ops is lower; a full etcd 3.5 refuses any transaction
+            except RequestTooLarge, DatabaseFull:  # max-txn-ops is lower; if it is full, etcd 3.5.0 refuses any
                 if len(batch) == 1:
                     raise
                 most = len(batch) // 2

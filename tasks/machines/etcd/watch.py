@@ -9,7 +9,7 @@ import queue
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple, Self
 
 from tasks.base.messages import Command, Message
@@ -31,6 +31,7 @@ BATCH_ABOVE_CHANGES_PER_SECOND = 50
 WATCH_PAUSE_SECONDS = 0.5
 #: Seconds between two progress requests; a member responds only when it has sent everything.
 _PROGRESS_INTERVAL_SECONDS = 0.2
+_CHANGES_PER_PART = 100
 #: The range of all keys: every key is at least b"\0", and b"\0" as the end means no end.
 _ALL_KEYS = (b"\0", b"\0")
 _DELETE = 1  # mvccpb.Event.EventType
@@ -211,6 +212,7 @@ class ChangeStream(ABC):
             if response.canceled:
                 raise self._build_cancel_error(response)
             yield response
+            del response  # see KeyRangeStream
 
     def _build_cancel_error(self, response: Any) -> EtcdFlowsError:
         if response.compact_revision:
@@ -225,11 +227,14 @@ class ChangeStream(ABC):
 
     def _buffer_response(self, response: Any) -> None:
         if response.events:
-            self._buffer_changes([_parse_change(event) for event in response.events])
+            self._buffer_events(response.events)
         elif not response.created:  # it reports progress: everything up to this revision was sent
             with self._arrived:
                 self._last_revision = max(self._last_revision, response.header.revision)
                 self._arrived.notify_all()
+
+    def _buffer_events(self, events: Sequence[Any]) -> None:
+        self._buffer_changes([_parse_change(event) for event in events])
 
     def _buffer_changes(self, changes: list[KeyChange]) -> None:
         arrival_time = self.now()
@@ -245,7 +250,12 @@ class ChangeStream(ABC):
 
 
 class KeyRangeStream(ChangeStream):
-    """The changes of a range of keys. Only the member's report of its progress shows that none is missing."""
+    """The changes of a range of keys. Only the member's report of its progress shows that none is missing.
+
+    One response has up to 1000 revisions, however large they are. So it is passed on in parts, and is freed before the
+    next one arrives. etcd could split it, but the time for that grows with the square of the changes (source:
+    sendFragments).
+    """
 
     def _wait_for_arrival(self, can_take: Callable[[], bool], timeout: float) -> bool:
         deadline = time.monotonic() + timeout
@@ -258,6 +268,19 @@ class KeyRangeStream(ChangeStream):
     def _read_until_end(self) -> None:
         for response in self._receive_responses():
             self._buffer_response(response)
+            del response
+
+    def _buffer_events(self, events: Sequence[Any]) -> None:
+        for start in range(0, len(events), _CHANGES_PER_PART):
+            end = start + _CHANGES_PER_PART
+            changes = [_parse_change(event) for event in events[start:end]]
+            with self._arrived:
+                self._arrived.wait_for(lambda: self._closed or not self._is_buffer_full)
+                if self._closed:
+                    return
+                self._buffer_changes(changes)
+                if end < len(events):  # the rest of the last revision may follow
+                    self._last_revision = events[end].kv.mod_revision - 1
 
 
 class AllKeysStream(ChangeStream):

@@ -6,7 +6,7 @@ from threading import Event
 from typing import Any
 
 from tasks.machines.etcd.rpc import import_etcd3
-from tasks.machines.etcd.watch import AllKeysStream, KeyRangeStream, WatchedMember
+from tasks.machines.etcd.watch import MAX_WATCH_BUFFER_BYTES, AllKeysStream, KeyRangeStream, WatchedMember
 
 _rpc = import_etcd3().etcdrpc
 
@@ -38,6 +38,21 @@ def test_any_number_of_changes_of_selected_keys_can_be_taken() -> None:
         while changes := stream.take(75, 10.0).changes:
             change_count += len(changes)
     assert change_count == 70
+
+
+def test_a_large_transaction_is_taken_in_parts_and_completely() -> None:
+    class OneTransaction(FakeWatchCall):
+        def __iter__(self) -> Iterator[Any]:
+            pairs = ({"key": b"k%d" % n, "value": bytes(10_000), "mod_revision": 1} for n in range(self._count))
+            yield _rpc.WatchResponse(header={"revision": 1}, events=[{"kv": pair} for pair in pairs])
+            self._cancelled.wait(10)
+
+    counts = []
+    with KeyRangeStream(MEMBER._replace(start_call=lambda _: OneTransaction(5000)), 1, (b"k", b"l")) as stream:
+        while changes := stream.take(1, 10.0).changes:
+            counts.append(len(changes))
+    assert sum(counts) == 5000
+    assert max(counts) * 10_000 < 1.1 * MAX_WATCH_BUFFER_BYTES
 
 
 def test_a_full_buffer_does_not_wait_for_the_interval() -> None:

@@ -15,10 +15,12 @@ from tasks.data.snapshots.segments.files import encode_segment
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import InputError, StoreError
 from tasks.machines.etcd.failover import MemberClients
+from tasks.machines.etcd.rpc import KeyValue
 from tasks.machines.etcd.watch import KeyChange
 from tasks.operations.undo.history import (
     KeyHistory,
     KeyVersion,
+    VersionReducer,
     _add_stored_changes,
     _CollectedChanges,
     _iter_versions,
@@ -69,6 +71,23 @@ def test_an_accident_is_given_by_revisions_or_times(text: str, expected_undo: st
 def test_an_unknown_range_of_changes_is_refused(text: str, reason: str) -> None:
     with pytest.raises(InputError, match=reason):
         find_changes_to_undo(TIMED, *parse_undo_range(text))
+
+
+def test_a_diff_keeps_only_the_values_that_it_compares() -> None:
+    items = {
+        revision: KeyValue(b"/%d" % (revision % 2), b"value %d" % revision, 1, revision, 1)
+        for revision in range(9, 0, -1)
+    }
+    kept_values = set[bytes]()
+
+    def read_history(_warn: object, reduce: VersionReducer) -> KeyHistory:
+        kept = [item for revision, whole in items.items() if (item := reduce(revision, whole))]
+        kept_values.update(item.value for item in kept)
+        return KeyHistory([KeyVersion(item.mod_revision, item.key, "changed", None, item.value) for item in kept])
+
+    ((previous, version),) = read_changes(read_history, "6", print)
+    assert (previous and previous.value, version.value) == (b"value 4", b"value 6")
+    assert kept_values == {b"", b"value 4", b"value 6"}
 
 
 def test_a_comparison_with_a_value_from_before_a_restore_says_so(capsys: pytest.CaptureFixture[str]) -> None:
