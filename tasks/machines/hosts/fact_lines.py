@@ -4,6 +4,10 @@ import base64
 import math
 
 from tasks.errors import replace_control_chars
+from tasks.machines.ssh.scripts import load_script
+
+#: The shell functions that print such lines.
+FACT_FUNCTIONS = load_script(__file__, "fact_lines.sh")
 
 
 class FactLines:

@@ -14,7 +14,7 @@ from tasks.base.config.cluster import Host
 from tasks.base.config.release import RELEASE_ARCH_BY_MACHINE
 from tasks.base.untrusted_input import build_validated, translate_parse_errors
 from tasks.errors import AccessDenied, CommandFailed, EtcdFlowsError, replace_control_chars
-from tasks.machines.hosts.fact_lines import FactLines
+from tasks.machines.hosts.fact_lines import FACT_FUNCTIONS, FactLines
 from tasks.machines.hosts.facts import (
     DataDir,
     DataDirFact,
@@ -36,7 +36,7 @@ from tasks.machines.ssh.scripts import load_script
 from tasks.machines.ssh.shell import Shell
 
 _OBSERVE_FUNCTIONS = load_script(__file__, "observe.sh")
-_FUNCTIONS = SOURCE_FUNCTIONS + _OBSERVE_FUNCTIONS
+_FUNCTIONS = FACT_FUNCTIONS + SOURCE_FUNCTIONS + _OBSERVE_FUNCTIONS
 _MAX_MANIFESTS, _MAX_MANIFEST_BYTES = 64, 65536  # kubeadm writes four, of up to 4 KB
 
 
@@ -95,6 +95,8 @@ def build_facts_script(query: FactQuery) -> str:
         " ".join(["report_tools", REQUIRED_PROGRAMS, *kind.required_programs]),
         f"report_programs {shlex.quote(query.programs)}",
     ]
+    if own_paths := [path for path in query.paths if kind.format_file_source(path) == shlex.quote(path)]:
+        calls.append(f"prefetch_attributes {shlex.join(own_paths)}")
     for number, path in enumerate(query.paths):
         wanted = "content" if path in query.contents else "stat"
         calls.append(f"report_file {number} {wanted} {kind.format_file_source(path)}")

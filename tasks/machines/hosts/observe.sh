@@ -7,16 +7,6 @@ clock() { printf '%s\t%s\n' "$1" "$(date +%s.%N)"; }
 
 clock begin
 
-# Most texts are plain: "=" before them needs no extra process, and no base64 starts with it.
-blob() {
-  case $2 in
-    *[!0-9A-Za-z' ./:_=+,@%#()~-']*) printf '%s\t%s\n' "$1" "$(printf %s "$2" | base64 -w0)" ;;
-    *) printf '%s\t=%s\n' "$1" "$2" ;;
-  esac
-}
-
-plain() { printf '%s\t%s\n' "$1" "$2"; }
-
 # True if the path does not exist; false if a directory above it is not accessible, so that this is unknown.
 surely_absent() {
   way=${1%/*}
@@ -42,12 +32,32 @@ report_public_key() {
   printf 'public_key\t%s\t%s\n' "$1" "$(printf %s "$public_key" | base64 -w0)"
 }
 
+file_attributes='%a %U %G %s %d:%i:%.9Z' prefetched='' newline='
+'
+
+# Arguments: paths, in the order in which report_file gets them. Starting processes takes most of this script's time.
+# Two slashes end a name, since it may have spaces.
+prefetch_attributes() {
+  prefetched=$(stat -c "%n// $file_attributes" -- "$@" 2>/dev/null) || :
+  prefetched=$prefetched$newline
+}
+
+# Sets attributes to those that were prefetched for a path; empty if they are not the next ones.
+take_attributes() {
+  attributes=${prefetched%%"$newline"*}
+  case $attributes in
+    "$1// "*) attributes=${attributes#"$1// "} prefetched=${prefetched#*"$newline"} ;;
+    *) attributes= ;;
+  esac
+}
+
 # Arguments: number, what is wanted (stat, content), path; optionally a function that prints a file which root must not
 # open. With stat, links are followed: etcd's programs are links.
 report_file() {
   follow=
+  take_attributes "$3"
   if [ -L "$3" ] && [ "$2" = content ]; then kind='link'
-  elif [ -L "$3" ] && [ -e "$3" ]; then kind='link' follow=-L
+  elif [ -L "$3" ] && [ -e "$3" ]; then kind='link' follow=-L attributes=''
   elif [ -f "$3" ]; then kind='file'
   elif [ -d "$3" ]; then kind=dir
   elif [ -e "$3" ]; then kind=other
@@ -56,7 +66,7 @@ report_file() {
     return 0
   fi
   # The file may disappear after the test: then nothing is printed, and the fact is unknown.
-  attributes=$(stat $follow -c '%a %U %G %s %d:%i:%.9Z' -- "$3" 2>/dev/null) || return 0
+  [ -n "$attributes" ] || attributes=$(stat $follow -c "$file_attributes" -- "$3" 2>/dev/null) || return 0
   stamp=${attributes##* } attributes=${attributes% *}
   printf 'file\t%s\t%s\t%s\n' "$1" "$kind" "$attributes"
   if [ "$kind" = link ] && [ -z "$follow" ]; then return 0; fi
@@ -187,12 +197,13 @@ report_data_dir() {
     if [ ! -e "$record" ] && [ -e "$dir/prepared.json" ]; then record=$dir/prepared.json flags="$flags prepared"; fi
     if [ ! -e "$record" ] && [ "$dir" = "$current" ]; then record=${current_record:-$record}; fi
     for mark in start-empty replaced; do [ ! -e "$dir/$mark" ] || flags="$flags $mark"; done
+    encode "$dir"
+    # shellcheck disable=SC2154 # encode, in fact_lines.sh, sets field
     if [ "$dir" != "$current" ] || [ -e "$dir/replaced" ]; then
       written=$(stat -c %Y -- "$dir/member/snap/db" "$dir"/member/wal/*.wal 2>/dev/null | sort -n | tail -n 1)
-      [ -z "$written" ] || printf 'data_written\t%s\t%s\n' "$(printf %s "$dir" | base64 -w0)" "$written"
+      [ -z "$written" ] || printf 'data_written\t%s\t%s\n' "$field" "$written"
     fi
-    printf 'data\t%s\t%s\t%s\n' "$flags" "$(printf %s "$dir" | base64 -w0)" \
-      "$(read_file "$record" count=65536 2>/dev/null | base64 -w0)"
+    printf 'data\t%s\t%s\t%s\n' "$flags" "$field" "$(read_file "$record" count=65536 2>/dev/null | base64 -w0)"
   done
   blob data_path "$current"
   set -- "$current"
@@ -259,8 +270,12 @@ report_data_users() {
       while IFS= read -r line; do
         case $line in 0::* | *:name=systemd:*) group=${line#*:*:} ;; esac
       done 2>/dev/null <"/proc/$pid/cgroup" || true
-      printf 'data_user\t%s\t%s\t%s\t%s\n' "$pid" "$(readlink "/proc/$pid/exe" 2>/dev/null | base64 -w0)" \
-        "$(printf %s "$group" | base64 -w0)" "$(printf %s "${database%/member/snap/db}" | base64 -w0)"
+      printf 'data_user\t%s' "$pid"
+      for text in "$(readlink "/proc/$pid/exe" 2>/dev/null)" "$group" "${database%/member/snap/db}"; do
+        encode "$text"
+        printf '\t%s' "$field"
+      done
+      echo
     done
   done 2>/dev/null
   return 0

@@ -10,14 +10,14 @@ from pydantic import FiniteFloat
 
 from tasks.base.config.cluster import Cluster, Host, is_ip_address
 from tasks.base.untrusted_input import ForeignText, build_validated, translate_parse_errors
-from tasks.machines.hosts.fact_lines import FactLines
+from tasks.machines.hosts.fact_lines import FACT_FUNCTIONS, FactLines
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.hosts.kinds import get_host_kind
 from tasks.machines.preflight.firewall import Firewall, list_exposed_ports, parse_open_ranges
 from tasks.machines.ssh.scripts import as_owner_script, load_script
 from tasks.machines.ssh.shell import Shell
 
-_FUNCTIONS = load_script(__file__, "probe.sh")
+_FUNCTIONS = FACT_FUNCTIONS + load_script(__file__, "probe.sh")
 #: Duration of the disk measurement in seconds, and its maximum if there are too few samples by then. It uses dd,
 #: since hosts need no fio (design.md#no-python).
 FSYNC_PROBE_SECONDS, FSYNC_PROBE_MAX_SECONDS = 0.5, 3.0
@@ -33,6 +33,7 @@ class ProbeQuery:
     measure_fsync: bool  # whether to measure the disk: only if no etcd is running and there is no data
     big_endian: bool  # byte order of the host's CPU
     exposed_addresses: tuple[str, ...] = ()  # the addresses that others connect to, for which the firewall is read
+    member_pid: int = 0  # the process that probably has the ports
 
     @classmethod
     def for_host(cls, cluster: Cluster, host: Host, facts: HostFacts) -> ProbeQuery:
@@ -50,6 +51,7 @@ class ProbeQuery:
             measure_fsync=not facts.service.running and facts.data_dir.kind != "etcd",
             big_endian=facts.machine == "s390x",
             exposed_addresses=tuple(dict.fromkeys(port.address for port in list_exposed_ports(host))),
+            member_pid=next((user.pid for user in facts.data_dir.users), 0),
         )
 
     @property
@@ -79,15 +81,16 @@ def listen_address_and_port(host: Host, kind: PortKind) -> tuple[str, int]:
 def host_probe_script(query: ProbeQuery) -> str:
     """Build the shell script whose output :func:`parse_host_probe` reads."""
     calls = [
+        f"likely_holder={query.member_pid:d}",
         f"look_ports {' '.join(_format_hex_port(port) for port in query.ports)}",
         "look_addresses",
         # These do not run in parallel: their lines are long, and would mix with others.
         *(f"look_firewall {n} {shlex.quote(address)}" for n, address in enumerate(query.exposed_addresses)),
     ]
     root_dirs = [*(path for path in query.paths if path != query.host.paths.data_dir), query.host.paths.timelines_dir]
+    releases = f"{shlex.quote(query.host.paths.install_dir)}/etcd-v*"
     parallel_calls = [
-        f"look_paths {shlex.join(query.paths)}",
-        f"look_owners {shlex.join(root_dirs)} {shlex.quote(query.host.paths.install_dir)}/etcd-v*",
+        f"{{ look_owners {shlex.join(root_dirs)} {releases}; look_paths {shlex.join(query.paths)}; }}",
         "look_rest",
         *(f"look_name {n} {shlex.quote(name)}" for n, name in enumerate(query.names)),
     ]

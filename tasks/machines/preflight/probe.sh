@@ -1,11 +1,7 @@
 # shellcheck shell=sh
 # Reads what the facts don't contain, and changes nothing. POSIX sh, coreutils, systemd. One item per line, fields
-# separated by tabs; values that may contain any byte are in base64. Calls with ports, paths and names are appended by
+# separated by tabs (see ../hosts/fact_lines.sh). Calls with ports, paths and names are appended by
 # tasks/machines/preflight/probe.py. Each line is a single short write, so that the output of parallel calls does not mix.
-
-blob() { printf '%s\t%s\n' "$1" "$(printf %s "$2" | base64 -w0)"; }
-
-plain() { printf '%s\t%s\n' "$1" "$2"; }
 
 nearest() {
   near=$1
@@ -22,6 +18,7 @@ ports_listening() {
   done
 }
 
+# Arguments: ports. If likely_holder names a process that has them all, the files of the others are not listed.
 look_ports() {
   if [ ! -r /proc/net/tcp ]; then return 0; fi
   plain sockets known
@@ -29,7 +26,20 @@ look_ports() {
   [ -n "$taken" ] || return 0
   inodes=$(printf '%s\n' "$taken" | while read -r _ _ number; do printf ' %s ' "$number"; done)
   patterns=$(for number in $inodes; do printf '|socket:.%s.$' "$number"; done)
-  { ls -l /proc/[0-9]*/fd 2>/dev/null || true; } | grep -aE "^/proc/$patterns" | while IFS= read -r line; do
+  holders=$(look_holders "/proc/${likely_holder:-0}/fd")
+  for number in $inodes; do
+    case $holders in *"holder	$number	"*) ;; *) holders=$(look_holders /proc/[0-9]*/fd); break ;; esac
+  done
+  [ -z "$holders" ] || printf '%s\n' "$holders"
+  # A socket that was closed meanwhile has no holder, and is not in the way: an etcd that keeps failing has ended.
+  ports_listening "$@" | while IFS= read -r line; do
+    case $inodes in *" ${line##*[!0-9]} "*) printf 'socket\t%s\n' "$line" ;; esac
+  done
+}
+
+# Arguments: directories of open files. ls names them only if it gets several.
+look_holders() {
+  { ls -l /dev/null "$@" 2>/dev/null || true; } | grep -aE "^/proc/$patterns" | while IFS= read -r line; do
     case $line in
       /proc/*:) pid=${line#/proc/} pid=${pid%%/*} ;;
       *' -> socket:['*)
@@ -37,10 +47,6 @@ look_ports() {
         case $inodes in *" $inode "*) look_holder "$inode" "$pid" ;; esac
         ;;
     esac
-  done
-  # A socket that was closed meanwhile has no holder, and is not in the way: an etcd that keeps failing has ended.
-  ports_listening "$@" | while IFS= read -r line; do
-    case $inodes in *" ${line##*[!0-9]} "*) printf 'socket\t%s\n' "$line" ;; esac
   done
 }
 
@@ -51,7 +57,11 @@ look_holder() {
   while IFS= read -r line; do
     case $line in 0::* | *:name=systemd:*) unit=${line##*/} ;; esac
   done 2>/dev/null <"/proc/$2/cgroup" || true
-  printf 'holder\t%s\t%s\t%s\t%s\n' "$1" "$2" "$(printf %s "$name" | base64 -w0)" "$(printf %s "$unit" | base64 -w0)"
+  encode "$name"
+  # shellcheck disable=SC2154 # set by encode
+  name=$field
+  encode "$unit"
+  printf 'holder\t%s\t%s\t%s\t%s\n' "$1" "$2" "$name" "$field"
 }
 
 look_addresses() {
@@ -63,11 +73,12 @@ look_addresses() {
   [ ! -r /proc/net/if_inet6 ] || while read -r address _; do plain address6 "$address"; done </proc/net/if_inet6
 }
 
-# All paths in one call, in their order: starting processes takes most of the time.
+# After look_owners. All paths in one call, in their order: starting processes takes most of the time.
 look_paths() {
   number=0 count=$# me=$(id -u)
   while [ "$number" -lt "$count" ]; do
     near=$1 kind=other write=no
+    case $root_paths in *"//$1//"*) as=as_root ;; *) as=as_owner ;; esac
     shift
     while [ -n "$near" ] && [ ! -e "$near" ]; do near=${near%/*}; done
     near=${near:-/}
@@ -75,9 +86,9 @@ look_paths() {
     # access(2) and the mount options don't show that a disk became read-only after an error (seen with ext4, Linux 6.18).
     # Root needs none of the permissions that the owner may lack; but work in the directory runs as its owner.
     if [ -w "$near" ]; then
-      case $([ "$me" != 0 ] || as_owner "$near" touch -c -r "$near" "$near" 2>&1) in
+      case $([ "$me" != 0 ] || $as "$near" touch -c -r "$near" "$near" 2>&1) in
         '') write=yes ;;
-        *[Pp]ermi*) if as_owner "$near" test -e "$near"; then write=yes; else write=unreachable; fi ;;
+        *[Pp]ermi*) if $as "$near" test -e "$near"; then write=yes; else write=unreachable; fi ;;
       esac
     fi
     printf 'path\t%s\t%s\t%s\n' "$number" "$kind" "$write"
@@ -93,12 +104,16 @@ look_paths() {
   done </proc/self/mounts
 }
 
-# Arguments: directories that root writes to. Prints why it would refuse to.
+# Arguments: directories that root writes to. Prints why it would refuse to, and sets root_paths to the others.
 look_owners() {
+  root_paths=//
   for path in "$@"; do
-    refusal=$(require_root_path "$path" 2>&1) || blob untrusted "$refusal"
+    if refusal=$(require_root_path "$path" 2>&1); then root_paths=$root_paths$path//; else blob untrusted "$refusal"; fi
   done
 }
+
+# Like as_owner, for a path that is known to be root's.
+as_root() { shift; "$@"; }
 
 look_name() {
   if ! command -v getent >/dev/null 2>&1; then return 0; fi
