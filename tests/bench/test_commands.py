@@ -42,10 +42,14 @@ STORE_DELAY_SECONDS, STORED_SNAPSHOTS = 0.03, 30
 
 
 class Floor(NamedTuple):
-    """The least work that gives a similar result; its script runs in the cluster's directory."""
+    """The least work that gives a similar result; its script runs in the cluster's directory.
+
+    Python's bare start is added to it, since no command can do without that, unless it ``starts_python`` itself.
+    """
 
     description: str
     script: str
+    starts_python: bool = False
 
 
 _CURL = (
@@ -53,7 +57,9 @@ _CURL = (
     "-o response $BUCKET_URL"
 )
 _UNPACK = "zstd -qdf stock.db.zst"
-PARSE = Floor("parse the YAML", f"{shlex.quote(sys.executable)} -c \"import yaml; yaml.safe_load(open('demo.yaml'))\"")
+_PYTHON = shlex.quote(sys.executable)
+BARE_START = Floor("start Python", f"{_PYTHON} -c pass", starts_python=True)
+PARSE = Floor("parse the YAML", f"{_PYTHON} -c \"import yaml; yaml.safe_load(open('demo.yaml'))\"", starts_python=True)
 STATUS = Floor("`etcdctl endpoint status`", "etcdctl endpoint status --cluster")
 #: It fails, after etcdctl's timeout for the host that is off.
 STATUS_WITH_TIMEOUT = Floor(STATUS.description, f"! {STATUS.script}")
@@ -90,7 +96,8 @@ class Case(NamedTuple):
     @property
     def description(self) -> str:
         command = self.words.replace(" {}", "").removesuffix(SAME_DISK)
-        return f"`{command}`" + (", after a compaction" if self.after == "compaction" else "")
+        remark = ", refused" if self.exit_code == 3 else ", after a compaction" if self.after == "compaction" else ""
+        return f"`{command}`{remark}"
 
 
 #: On loopback, the store is on the members' disk. `status` has no option to accept that.
@@ -106,6 +113,7 @@ SMALL_CASES = (
     CHECK._replace(in_prefect=True),
     Case("status {}", HASHES, exit_code=1),
     Case("validate {}", PARSE),
+    Case("disaster-restore {}", PARSE, exit_code=3),
     Case("doctor {}", STATUS),
     Case("preflight-cluster {}", STATUS),
     Case("locks {}", STATUS),
@@ -249,14 +257,17 @@ def measure_rows(situation: str, operator: Operator, cases: Sequence[Case], api_
     """Yield the row of each case. Commands and floors take turns."""
     runs = defaultdict[object, list[TerminalRun]](list)
     for _ in range(RUNS):
-        for floor in dict.fromkeys(case.floor for case in cases):
+        for floor in dict.fromkeys([BARE_START, *(case.floor for case in cases)]):
             runs[floor].append(operator.run_script(floor.script))
         for case in cases:
             runs[case].append(operator.run_case(case))
             if case.in_prefect and api_url:
                 runs[case, "Prefect"].append(operator.run_case(case, PREFECT_API_URL=api_url))
     for case in cases:
-        seconds, floor_seconds = (median(run.wall for run in runs[key]) for key in (case, case.floor))
+        seconds, floor_seconds, start = (
+            median(run.wall for run in runs[key]) for key in (case, case.floor, BARE_START)
+        )
+        floor_seconds += 0.0 if case.floor.starts_python else start
         in_prefect = runs[case, "Prefect"]
         cells = (
             situation,
@@ -298,7 +309,8 @@ def test_each_command_is_timed_next_to_its_floor(
             f"their data. The store is a directory; the distant one is a bucket with {STORED_SNAPSHOTS} encrypted "
             f"backups that responds after {STORE_DELAY_SECONDS * 1000:.0f} ms. Commands run on a terminal, and the "
             "silence is the longest time in which nothing moves there. On loopback, CPU seconds include the scripts "
-            f"on the hosts. Medians of {RUNS}; {describe_machine()}.\n",
+            "on the hosts. The seconds of each floor include the bare start of Python. "
+            f"Medians of {RUNS}; {describe_machine()}.\n",
             "| cluster | command | seconds | CPU seconds | silence | in Prefect | floor | its seconds | ratio |",
             "|---|---|---|---|---|---|---|---|---|",
             *rows,
