@@ -4,6 +4,13 @@ import gc
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from types import ModuleType
+from typing import cast
+
+
+def skip_unused_imports() -> None:
+    """Httpx imports its own command line, with rich and pygments, unless that import fails."""
+    sys.modules.setdefault("httpx._main", cast("ModuleType", None))
 
 
 @contextmanager

@@ -8,13 +8,14 @@ the version and completion respond immediately.
 import os
 import sys
 import threading
-from importlib.metadata import version as installed_version
+lazy from importlib.metadata import version as installed_version
 
 import click
 lazy from click.shell_completion import get_completion_class
 
 from deployments.cli.command_builder import CommandWithExamples, build_flow_command, build_flow_commands
 from deployments.cli.groups import LazyCommand, SectionedGroup
+from deployments.cli.imports import skip_unused_imports
 from deployments.cli.library_output import silence_libraries
 from flows.declarations.backups import DisasterRestore, SnapshotBackup
 from flows.declarations.clusters import BootstrapCluster, EnableMonitoring
@@ -33,7 +34,7 @@ _EPILOG = (
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
     epilog=_EPILOG,
 )
-@click.version_option(installed_version("etcd-flows"), prog_name="etcd-flows")
+@click.version_option(package_name="etcd-flows", prog_name="etcd-flows")
 def main() -> None:
     """Build, monitor, back up and restore etcd clusters on plain Linux hosts.
 
@@ -160,6 +161,7 @@ def run_cli() -> None:
     """
     _exit_unless_linux()
     silence_libraries()
+    skip_unused_imports()
     refuse_foreign_prefect_settings()
     try:
         main(prog_name="etcd-flows")

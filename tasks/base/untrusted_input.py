@@ -7,6 +7,7 @@ calculations.
 
 import functools
 import re
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Annotated, Any, cast
@@ -57,6 +58,10 @@ AbsolutePathOrEmpty = Annotated[str, Field(pattern=r"^(/[^\x00-\x1f\x7f]*)?$", m
 UInt64 = Annotated[int, Field(ge=0, lt=1 << 64)]
 
 
+#: Hosts answer at the same time, and each of their threads would build the same adapter.
+_ADAPTER_LOCK = threading.Lock()
+
+
 @functools.cache
 def _get_adapter(kind: Any) -> TypeAdapter[Any]:
     return TypeAdapter(kind)
@@ -68,7 +73,9 @@ def build_validated[T](kind: type[T], /, **values: Any) -> T:
     Raises:
         ValueError: A value is invalid.
     """
-    instance: T = _get_adapter(cast(Any, kind)).validate_python(values)
+    with _ADAPTER_LOCK:
+        adapter = _get_adapter(cast(Any, kind))
+    instance: T = adapter.validate_python(values)
     return instance
 
 

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 from typing import Literal
 
 from cryptography import x509
@@ -120,13 +121,16 @@ def certificate_usages(certificate: x509.Certificate) -> frozenset[str]:
 
 def is_issued_by(certificate: x509.Certificate, authorities: Iterable[x509.Certificate]) -> bool:
     """Whether one of the authorities signed it; issuer name and signature are both checked."""
-    for authority in authorities:
-        try:
-            _verify_issuer(certificate, authority)
-        except ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm:
-            continue
-        return True
-    return False
+    return any(_has_issuer(certificate, authority) for authority in authorities)
+
+
+@lru_cache(256)  # a check plans several flows, and each of them asks about every certificate
+def _has_issuer(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
+    try:
+        _verify_issuer(certificate, authority)
+    except ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm:
+        return False
+    return True
 
 
 def is_chain_trusted(chain_pem: bytes, ca_pem: bytes) -> bool:
