@@ -17,7 +17,8 @@ from tasks.machines.preflight.firewall import Firewall, list_exposed_ports, pars
 from tasks.machines.ssh.scripts import as_owner_script, load_script
 from tasks.machines.ssh.shell import Shell
 
-_FUNCTIONS = FACT_FUNCTIONS + load_script(__file__, "probe.sh")
+_PROBE_FUNCTIONS = load_script(__file__, "probe.sh")
+_FUNCTIONS = FACT_FUNCTIONS + _PROBE_FUNCTIONS
 #: Duration of the disk measurement in seconds, and its maximum if there are too few samples by then. It uses dd,
 #: since hosts need no fio (design.md#no-python).
 FSYNC_PROBE_SECONDS, FSYNC_PROBE_MAX_SECONDS = 0.5, 3.0
