@@ -345,9 +345,9 @@ def test_many_keys_are_read_from_a_member_that_limits_transactions(
     member.stop()
     with Path(member.host.paths.env_file).open("a") as settings:
         settings.write(f"{setting}\n")
-    member.start()
+    member.start(ready=False)  # a full one never is
     with member.client() as client:
-        assert [item.key for item in Keyspace("now", client.newest_revision(), client).read_keys(keys)] == keys
+        assert [item.key for item in current_keyspace(MemberClients([client], "")).read_keys(keys)] == keys
 
 
 def test_a_member_that_dies_during_the_writes_is_skipped(
