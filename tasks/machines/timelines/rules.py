@@ -3,7 +3,8 @@
 Each restore creates a timeline: a new etcd cluster with a higher number than all before. A host has one small state
 file, which is replaced as a whole: the timeline that its etcd may run, and whether it is held for a restore. A restore
 prepares a data directory on every host, then holds and stops every member, then switches one host after the other to
-the new timeline. The first switch is the commit: before it, the old data is current; after it, the new data is.
+the new timeline. The first switch is the commit: before it, the old data is current; after it, the new data is. While
+clients can't write, only a majority is prepared before the stop; the other hosts stay held until it serves.
 
 Every step is decided from what the hosts report, so resuming a command means running it again, and no command refuses
 what :func:`advise_recovery` recommends. ``tests/support/timelines/model.py`` tries these functions in every order of
@@ -76,12 +77,14 @@ class RestoreAttempt(NamedTuple):
         source: The data to restore.
         named: Whether the operator has named the source.
         free: Whether no host was held when it started, so that it may lift its own holds if it fails.
+        majority_first: Whether only a majority of its members gets the data before the stop.
     """
 
     number: int
     source: DataVersion
     named: bool
     free: bool
+    majority_first: bool = False
 
 
 TimelineAction = Literal[
@@ -295,14 +298,14 @@ def next_restore_step(view: TimelineView, attempt: RestoreAttempt) -> TimelineSt
     """
     members = [host for host in view.hosts if host.restore == attempt.number]
     if any(host.runs == attempt.number for host in members):
-        return next_start_step(view)  # committed
+        return next_step_after_commit(view, attempt)
     if any(host.reach != "on" for host in members):
         return _next_lift_step(members) if attempt.free else None
-    for host in members:
-        if host.ready[:2] != (attempt.number, attempt.source[1]):
-            return TimelineStep(
-                "prepare", host, host._replace(ready=(attempt.number, attempt.source[1], attempt.source[0]))
-            )
+    prepared = [host for host in members if host.ready[:2] == (attempt.number, attempt.source[1])]
+    unprepared = [host for host in members if host not in prepared]
+    has_majority = 2 * len(prepared) > sum(attempt.number in host.votes for host in view.hosts)
+    if unprepared and not (attempt.majority_first and has_majority):
+        return prepare_step(unprepared[0], attempt)
     for host in members:
         if not host.held:
             return TimelineStep("hold", host, host._replace(held=True))
@@ -310,7 +313,26 @@ def next_restore_step(view: TimelineView, attempt: RestoreAttempt) -> TimelineSt
             return TimelineStep("stop", host, host._replace(etcd=0, unsaved=0))
     if not attempt.named and newest_data_version(view) != attempt.source:
         return None
-    return TimelineStep("commit", members[0], members[0]._replace(runs=attempt.number, held=False))
+    return TimelineStep("commit", prepared[0], prepared[0]._replace(runs=attempt.number, held=False))
+
+
+def next_step_after_commit(view: TimelineView, attempt: RestoreAttempt) -> TimelineStep | None:
+    """Start the members that have the data; once they have a quorum, give it to the others, and start those.
+
+    One that is not held any more may have acknowledged writes, and lost them: it must not vote with the restored data.
+    """
+    unprepared = (
+        host for host in view.hosts if host.restore == attempt.number and attempt.number not in host.ready[:1]
+    )
+    waiting = (host for host in unprepared if host.reach == "on" and host.held and host.runs < attempt.number)
+    prepare, start = next((prepare_step(host, attempt) for host in waiting), None), next_start_step(view)
+    return (prepare or start) if has_timeline_quorum(view, attempt.number) else (start or prepare)
+
+
+def prepare_step(host: HostTimelineState, attempt: RestoreAttempt) -> TimelineStep:
+    """The step that gives a host the directory of a restore. Which hosts get theirs first does not matter."""
+    timeline, revision = attempt.source
+    return TimelineStep("prepare", host, host._replace(ready=(attempt.number, revision, timeline)))
 
 
 def _next_lift_step(members: Iterable[HostTimelineState]) -> TimelineStep | None:

@@ -53,10 +53,15 @@ def with_writes(host: HostTimelineState, timeline: int, new: int) -> HostTimelin
     return host._replace(data=tuple((t, new if t == timeline else version) for t, version in host.data))
 
 
+def has_committed(state: State) -> bool:
+    """Whether the running restore is past its commit. A run never goes back, whatever happens to the hosts."""
+    return bool(state.last_restore[:1] == (state.run[1].number,))
+
+
 def next_step_of(state: State) -> TimelineStep | None:
     """Return the next step of the running command."""
     if state.run[0] == "restore":
-        return rules.next_restore_step(state, state.run[1])
+        return (rules.next_step_after_commit if has_committed(state) else rules.next_restore_step)(state, state.run[1])
     return {"start": rules.next_start_step, "replace": rules.next_replace_step}[state.run[0]](state)
 
 
@@ -67,7 +72,9 @@ def start_restore(state: State, source: rules.DataVersion, named: bool, again: b
     off = rules.has_split_brain_risk(state)
     if off:
         state = confirm_lost_hosts(state)
-    run = RestoreAttempt(state.clock, source, named, not any(host.held for host in state.hosts if host.reach == "on"))
+    is_free = not any(host.held for host in state.hosts if host.reach == "on")
+    is_down = not any(host.reach == "on" and rules.has_timeline_quorum(state, host.etcd) for host in state.hosts)
+    run = RestoreAttempt(state.clock, source, named, is_free, majority_first=is_down)
     observed = rules.state_at_restore_start(
         rules.ObservedTimelines(state.hosts, state.store, state.store_up), run, all_members=not off
     )
@@ -207,8 +214,19 @@ def lose_first_switch(state: State) -> State | None:
         return None
     late = interrupt_run(state).late
     next_state = with_host(state, next_step.host, next_step.host._replace(reach="off"), late=late)
-    next_state = with_host(next_state, others[0], others[0]._replace(runs=state.run[1].number, held=False))
+    prepared = rules.prepare_step(others[0], state.run[1]).then
+    next_state = with_host(next_state, others[0], prepared._replace(runs=state.run[1].number, held=False))
     return settle(commit_restore(next_state, state.run[1]), state)
+
+
+def other_copy_events(state: State) -> Iterator[tuple[str, Callable[[], State]]]:
+    """Prepare another host than the rules name: the survivor is preferred, and a copy may fail."""
+    next_step, run = next_step_of(state), state.run[1]
+    if next_step and next_step.what == "prepare" and run.majority_first and not has_committed(state):
+        for host in dict.fromkeys(state.hosts):
+            if host.restore == run.number and host != next_step.host:
+                next_state = with_host(state, host, rules.prepare_step(host, run).then)
+                yield "restore: prepare another host", lambda next_state=next_state: settle(next_state, state)  # type: ignore[misc]
 
 
 def late_step_events(state: State) -> Iterator[tuple[str, Callable[[], State]]]:
@@ -235,6 +253,8 @@ def possible_events(state: State, faults: frozenset[str]) -> Iterator[tuple[str,
     reduced_budgets = [tuple(n - (at == kind) for at, n in enumerate(state.budget)) for kind in range(5)]
     if state.run:
         yield state.run[0], lambda: apply_next_step(state)[1]
+        if state.run[0] == "restore":
+            yield from other_copy_events(state)
         if stop:
             next_state = interrupt_run(state) if "late" in faults else state._replace(run=())
             yield "INTERRUPTED", lambda: next_state._replace(budget=reduced_budgets[1])

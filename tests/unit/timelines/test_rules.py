@@ -22,6 +22,9 @@ EVERYTHING = ",".join([*model.FAULTS, "old-disk", "clone", "store", "late"])
         (3, EVERYTHING, (1, 1, 1, 1, 0)),
         (3, "off,cut,emptied,new,reinstalled", (2, 0, 1, 0, 0)),
         (5, "off,cut", (2, 0, 1, 0, 0)),
+        # A majority is lost, so that it gets the data first; and more goes wrong while the other hosts wait for it.
+        (3, "off,emptied,late", (3, 1, 0, 1, 0)),
+        (3, "new", (4, 0, 0, 1, 0)),
         pytest.param(3, EVERYTHING, (1, 2, 1, 1, 0), marks=pytest.mark.extended),
         pytest.param(3, "off,cut,emptied,new,reinstalled", (2, 1, 1, 1, 0), marks=pytest.mark.extended),
         pytest.param(5, "off,cut,reset", (3, 0, 1, 0, 0), marks=pytest.mark.extended),
@@ -69,6 +72,14 @@ RULES = [
         "if not attempt.named and newest_data_version(view) != attempt.source:",
         "if False:",
         "off",
+    ),
+    TimelineRule(
+        "after the commit, only a host that is still held gets the restored data",
+        rules.next_step_after_commit,
+        " and host.held and",
+        " and",
+        "new",
+        (4, 0, 0, 1, 0),
     ),
     TimelineRule(
         "a prepared directory counts as a copy of its source",
