@@ -1,16 +1,21 @@
-"""Finds the parts in which a host's copy of a file differs from ours, by the SHA-256 of each block."""
+"""Finds the parts in which a host's copy of a file differs from ours, by the checksum of each block."""
 
 import hashlib
 import threading
+import zlib
 from collections.abc import Iterator, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import groupby
 from pathlib import Path
+
+from tasks.machines.ssh.compression import CHUNK_BYTES
 
 #: The host starts processes for each block, and a block is sent as a whole if one byte differs.
 _BLOCK_COUNT = 32
 _MIN_BLOCK_BYTES = 256 << 10
 _READ_BYTES = 1 << 20
+#: Unchanged chunks between two changed ones are sent, too, if that takes less time than another command.
+_MAX_SKIPPED_CHUNKS = 4
 
 _hashing_lock = threading.Lock()
 
@@ -50,3 +55,27 @@ def find_differing_ranges(size: int, checksums: Sequence[str], host_checksums: S
         if not is_equal:
             numbers = [number for number, _ in blocks]
             yield range(numbers[0] * block_bytes, min(size, (numbers[-1] + 1) * block_bytes))
+
+
+def find_changed_ranges(path: Path, sha256: str, checksums: Sequence[int]) -> list[range]:
+    """Return the offsets at which a file has grown or changed since its first chunks had these CRC-32 values.
+
+    Args:
+        sha256: That of the whole file; it is read only once, however many hosts get it.
+    """
+    with _hashing_lock:
+        current = _compute_chunk_checksums(path, sha256)
+    size, ranges = path.stat().st_size, list[range]()
+    for number, checksum in enumerate(current):
+        if number >= len(checksums) or checksums[number] != checksum:
+            start, end = number * CHUNK_BYTES, min(size, (number + 1) * CHUNK_BYTES)
+            if ranges and start - ranges[-1].stop <= _MAX_SKIPPED_CHUNKS * CHUNK_BYTES:
+                start = ranges.pop().start
+            ranges.append(range(start, end))
+    return ranges
+
+
+@lru_cache(maxsize=1)
+def _compute_chunk_checksums(path: Path, _sha256: str) -> tuple[int, ...]:
+    with path.open("rb") as file:
+        return tuple(map(zlib.crc32, iter(partial(file.read, CHUNK_BYTES), b"")))

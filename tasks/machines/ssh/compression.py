@@ -15,7 +15,6 @@ from compression import zstd
 from dataclasses import dataclass, field
 from functools import lru_cache
 from io import BufferedReader, BytesIO
-from pathlib import Path
 from typing import Literal
 
 TransferCodec = Literal["zstd", "gzip"]
@@ -30,7 +29,7 @@ COMPRESS_COMMANDS = {"zstd": "nice zstd -1 -cq", "gzip": "nice gzip -1 -c"}
 _MAX_COMPRESSION_RATIO = {"zstd": 0.9, "gzip": 0.5}
 _SAMPLE_COUNT = 8  # spread evenly over the file
 _SAMPLE_BYTES = 1 << 20
-_CHUNK_BYTES = 1 << 20
+CHUNK_BYTES = 1 << 20
 #: The host that is ahead waits for the compression, so the others stay within this many chunks unless they are slower.
 _SHARED_CHUNKS = 32
 
@@ -41,7 +40,6 @@ def choose_transfer_codec(file: BufferedReader, size: int, available_codecs: Col
     """Choose how to compress a file for its transfer; None if compression would only take longer.
 
     Args:
-        file: Is read in several places; its position changes.
         size: Its size in bytes.
         available_codecs: Programs of :data:`TRANSFER_CODECS` that the host has.
     """
@@ -50,8 +48,7 @@ def choose_transfer_codec(file: BufferedReader, size: int, available_codecs: Col
         return None
     raw_bytes = compressed_bytes = 0
     for number in range(_SAMPLE_COUNT):
-        file.seek(size * number // _SAMPLE_COUNT)
-        sample = file.read(_SAMPLE_BYTES)
+        sample = os.pread(file.fileno(), _SAMPLE_BYTES, size * number // _SAMPLE_COUNT)
         raw_bytes += len(sample)
         compressed_bytes += len(_compress(sample, codec))
     return codec if compressed_bytes <= raw_bytes * _MAX_COMPRESSION_RATIO[codec] else None
@@ -59,22 +56,23 @@ def choose_transfer_codec(file: BufferedReader, size: int, available_codecs: Col
 
 def split_into_chunks(offsets: range) -> Iterator[range]:
     """Split a range of a file at fixed offsets, so that uploads which have resumed elsewhere get the same chunks."""
-    for start in range(offsets.start - offsets.start % _CHUNK_BYTES, offsets.stop, _CHUNK_BYTES):
-        yield range(max(start, offsets.start), min(start + _CHUNK_BYTES, offsets.stop))
+    for start in range(offsets.start - offsets.start % CHUNK_BYTES, offsets.stop, CHUNK_BYTES):
+        yield range(max(start, offsets.start), min(start + CHUNK_BYTES, offsets.stop))
 
 
-def compress_file_chunk(path: Path, sha256: str, chunk: range, codec: TransferCodec) -> bytes:
-    """Compress a part of a file on its own. Hosts that get the file at the same time share that work.
+def read_file_chunk(file: BufferedReader, file_id: str, chunk: range, codec: TransferCodec | None) -> bytes:
+    """Return a part of a file, compressed on its own. Hosts that get the file at the same time share that work.
 
     Args:
-        sha256: That of the whole file; it identifies the content.
+        file_id: Identifies the content, as its SHA-256 does.
     """
+    if codec is None:
+        return os.pread(file.fileno(), len(chunk), chunk.start)
     with _chunks_lock:
-        shared_chunk = _get_shared_chunk(sha256, chunk, codec)
+        shared_chunk = _get_shared_chunk(file_id, chunk, codec)
     with shared_chunk.lock:
         if shared_chunk.compressed is None:
-            with path.open("rb") as file:
-                shared_chunk.compressed = _compress(os.pread(file.fileno(), len(chunk), chunk.start), codec)
+            shared_chunk.compressed = _compress(os.pread(file.fileno(), len(chunk), chunk.start), codec)
         return shared_chunk.compressed
 
 
@@ -85,7 +83,7 @@ class _SharedChunk:
 
 
 @lru_cache(maxsize=_SHARED_CHUNKS)
-def _get_shared_chunk(_sha256: str, _chunk: range, _codec: TransferCodec) -> _SharedChunk:
+def _get_shared_chunk(_file_id: str, _chunk: range, _codec: TransferCodec) -> _SharedChunk:
     return _SharedChunk()
 
 
@@ -98,7 +96,7 @@ def decompress_received(compressed: bytes, codec: TransferCodec, limit: int) -> 
     source = BytesIO(compressed)
     try:
         with zstd.ZstdFile(source) if codec == "zstd" else gzip.GzipFile(fileobj=source) as file:
-            while chunk := file.read1(_CHUNK_BYTES):
+            while chunk := file.read1(CHUNK_BYTES):
                 if (limit := limit - len(chunk)) < 0:
                     raise ValueError("the host has sent more than was requested")
                 yield chunk

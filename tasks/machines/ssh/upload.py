@@ -4,8 +4,7 @@ Data is written at its offset in the file, so a command that is still running af
 bytes to the same place as the next attempt. Whatever else happens to the file, its SHA-256 shows at the end.
 """
 
-import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
@@ -16,13 +15,18 @@ from typing import NamedTuple
 from tasks.base.output.progress import ProgressMeter
 from tasks.base.untrusted_input import translate_parse_errors
 from tasks.errors import CommandTimeout, InputError, TransientHostError
-from tasks.machines.ssh.block_checksums import choose_block_bytes, compute_block_checksums, find_differing_ranges
+from tasks.machines.ssh.block_checksums import (
+    choose_block_bytes,
+    compute_block_checksums,
+    find_changed_ranges,
+    find_differing_ranges,
+)
 from tasks.machines.ssh.compression import (
     DECOMPRESS_COMMANDS,
     TRANSFER_CODECS,
     TransferCodec,
     choose_transfer_codec,
-    compress_file_chunk,
+    read_file_chunk,
     split_into_chunks,
 )
 from tasks.machines.ssh.scripts import as_owner_script, load_script, shell_assignments, shell_function
@@ -54,6 +58,18 @@ class SimilarData(NamedTuple):
     print_script: str = ":\n"
 
 
+class HeadStart(NamedTuple):
+    """The start of a file that a host has got while it was written here (:mod:`.growing_file`); it is not verified.
+
+    Args:
+        path: Where it is; that must be on the file system of the destination.
+        checksums: The CRC-32 that each of these chunks had here, when it was first written.
+    """
+
+    path: str
+    checksums: tuple[int, ...]
+
+
 def push_file(
     shell: Shell,
     local: Path,
@@ -61,7 +77,7 @@ def push_file(
     *,
     sha256: str,
     pack: bool = False,
-    similar: SimilarData | None = None,
+    similar: SimilarData | HeadStart | None = None,
 ) -> None:
     """Copy a file to a host: completely, or not at all. Only its owner can read it there.
 
@@ -89,10 +105,12 @@ def push_file(
     with _open_local_file(local) as file, ProgressMeter(f"copying {local.name}", host=shell.host.name) as meter:
         upload = _Upload(shell, file, _Destination(remote, local.stat().st_size, sha256), pack, meter)
         for is_last_attempt in (False, True):
-            if similar and not is_last_attempt:
-                upload.send_differences(similar)
-            else:
+            if similar is None or is_last_attempt:
                 upload.send()
+            elif isinstance(similar, HeadStart):
+                upload.send_rest(similar)
+            else:
+                upload.send_differences(similar)
             if upload.finish(is_last_attempt=is_last_attempt):
                 break
 
@@ -128,6 +146,14 @@ flock -s 4 2>/dev/null || :
 """
 
 _COPY_SIMILAR_DATA_SCRIPT = load_script(__file__, "copy_similar_data.sh")
+_COPY_OWN_FILE_SCRIPT = load_script(__file__, "copy_own_file.sh")
+
+_TAKE_HEAD_START_SCRIPT = """
+[ ! -f "$head_start" ] || mv -f -T -- "$head_start" "$p"
+[ -f "$p" ] || exit 0
+truncate -s "<$size" -- "$p"
+echo taken
+"""
 
 # The size says nothing if the file started as similar data, so a failure to decompress is reported on descriptor 3.
 _WRITE_RANGE_SCRIPT = r"""
@@ -137,6 +163,25 @@ failed=$({{ {unpack}dd of=/proc/self/fd/4 bs={block} seek={offset} oflag=seek_by
 """
 
 _FINISH_UPLOAD_SCRIPT = load_script(__file__, "finish_upload.sh")
+
+
+def write_range_script(offsets: range, codec: TransferCodec | None) -> str:
+    """Return a script that writes its input to the file ``$p``.
+
+    Args:
+        offsets: Where that starts, and how far it has to reach at least.
+    """
+    unpack = f"{{ {DECOMPRESS_COMMANDS[codec]} || echo yes >&3; }} | " if codec else ""
+    write = _WRITE_RANGE_SCRIPT.format(unpack=unpack, block=DD_BLOCK_BYTES, offset=offsets.start, end=offsets.stop)
+    return _OPEN_TEMPORARY_FILE_SCRIPT + write
+
+
+def copy_own_file(shell: Shell, original: str, remote: str, size: int) -> None:
+    """Let a host copy up to ``size`` bytes of one of its files, as far as it can read them."""
+    script = shell_assignments(p=remote, own_file=original, size=str(size)) + _OPEN_TEMPORARY_FILE_SCRIPT
+    shell.run(
+        script + _COPY_OWN_FILE_SCRIPT, timeout=timeout_for_bytes(size // _LOCAL_COPY_SPEEDUP), what=f"writing {remote}"
+    )
 
 
 class _Upload:
@@ -177,7 +222,21 @@ class _Upload:
                 host_checksums = self._copy_on_host(similar)
             except CommandTimeout:  # its source hangs; without similar data, all blocks differ
                 host_checksums = self._copy_on_host(SimilarData(similar.owner_of))
-        for offsets in find_differing_ranges(destination.bytes, checksums.result(), host_checksums):
+        self._send_ranges(find_differing_ranges(destination.bytes, checksums.result(), host_checksums))
+
+    def send_rest(self, head_start: HeadStart) -> None:
+        """Take over what the host has got already, then send what has changed or was added since."""
+        destination, what = self.destination, f"checking {self.destination.remote}"
+        script = destination.shell_variables + shell_assignments(head_start=head_start.path) + _TAKE_HEAD_START_SCRIPT
+        output = self.retry_policy.run(lambda: self.shell.run(script + self._list_codecs_script, what=what))
+        if not output.text:
+            self.send()
+            return
+        self.codec = choose_transfer_codec(self.file, destination.bytes, output.text.split())
+        self._send_ranges(find_changed_ranges(Path(self.file.name), destination.sha256, head_start.checksums))
+
+    def _send_ranges(self, ranges: Iterable[range]) -> None:
+        for offsets in ranges:
             for offset in offsets[::PUSH_RANGE_BYTES]:
                 self.retry_policy.run(partial(self._send_range, offset, offsets.stop))
 
@@ -187,6 +246,7 @@ class _Upload:
         values = shell_assignments(block=str(choose_block_bytes(size)), print_checksum=f"{CHECKSUM_FUNCTIONS}sum")
         values += shell_assignments(own_file=similar.own_file)
         values += shell_function("open_temporary_file", _OPEN_TEMPORARY_FILE_SCRIPT)
+        values += shell_function("copy_own_file", _COPY_OWN_FILE_SCRIPT)
         copy = as_owner_script(similar.owner_of, self.destination.shell_variables + values + _COPY_SIMILAR_DATA_SCRIPT)
         script = f"{self._list_codecs_script}echo ----\n(\n{similar.print_script}) </dev/null 2>/dev/null | {copy}"
         root_shell, what = Shell(self.shell.host, self.shell.guard), f"writing {self.destination.remote}"
@@ -215,21 +275,17 @@ class _Upload:
 
     def _send_range(self, offset: int, end: int) -> int:
         """Send the range that starts at an offset, up to ``end`` at most; returns the offset of the next one."""
-        count = min(PUSH_RANGE_BYTES, end - offset)
-        unpack = f"{{ {DECOMPRESS_COMMANDS[self.codec]} || echo yes >&3; }} | " if self.codec else ""
-        script = self.destination.shell_variables + _OPEN_TEMPORARY_FILE_SCRIPT
-        script += _WRITE_RANGE_SCRIPT.format(unpack=unpack, block=DD_BLOCK_BYTES, offset=offset, end=offset + count)
-        data = self._read_chunks(range(offset, offset + count))
-        self.shell.run(script, stdin=data, timeout=timeout_for_bytes(count), what=f"writing {self.destination.remote}")
+        offsets, destination = range(offset, min(offset + PUSH_RANGE_BYTES, end)), self.destination
+        script, data = destination.shell_variables + write_range_script(offsets, self.codec), self._read_chunks(offsets)
+        self.shell.run(
+            script, stdin=data, timeout=timeout_for_bytes(len(offsets)), what=f"writing {destination.remote}"
+        )
         self.retry_policy.record_progress()
-        return offset + count
+        return offsets.stop
 
     def _read_chunks(self, offsets: range) -> Iterator[bytes]:
         for chunk in split_into_chunks(offsets):
-            if self.codec:
-                yield compress_file_chunk(Path(self.file.name), self.destination.sha256, chunk, self.codec)
-            else:
-                yield os.pread(self.file.fileno(), len(chunk), chunk.start)
+            yield read_file_chunk(self.file, self.destination.sha256, chunk, self.codec)
             self.meter.update(chunk.stop, self.destination.bytes)
 
     def finish(self, *, is_last_attempt: bool) -> bool:

@@ -6,13 +6,14 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from io import BufferedReader
 from pathlib import Path
 
 import pytest
 
 from tasks.errors import CommandFailed, HostError, HostUnreachable, InputError, TransientHostError
-from tasks.machines.ssh import download, link_speed, pool, upload
-from tasks.machines.ssh.compression import TransferCodec, compress_file_chunk
+from tasks.machines.ssh import compression, download, link_speed, pool, upload
+from tasks.machines.ssh.compression import TransferCodec, read_file_chunk
 from tasks.machines.ssh.download import pull_file
 from tasks.machines.ssh.shell import Shell, open_shell
 from tasks.machines.ssh.upload import SimilarData, push_file
@@ -182,11 +183,11 @@ def test_compressible_data_is_compressed_and_resumes_at_any_offset(
     monkeypatch.setattr(upload, "TRANSFER_CODECS", (packer,))
     travelled: list[int] = []
 
-    def record_call(path: Path, sha256: str, chunk: range, packer: TransferCodec) -> bytes:
-        travelled.append(len(compressed := compress_file_chunk(path, sha256, chunk, packer)))
+    def record_call(file: BufferedReader, sha256: str, chunk: range, packer: TransferCodec | None) -> bytes:
+        travelled.append(len(compressed := read_file_chunk(file, sha256, chunk, packer)))
         return compressed
 
-    monkeypatch.setattr(upload, "compress_file_chunk", record_call)
+    monkeypatch.setattr(upload, "read_file_chunk", record_call)
     source, target, content = tmp_path / "source", tmp_path / "there", compressible_data(SIZE)
     source.write_bytes(content)
     partial_path(target, content).write_bytes(content[: MIB + 5])
@@ -199,7 +200,7 @@ def test_compressible_data_is_compressed_and_resumes_at_any_offset(
 def test_incompressible_data_is_sent_uncompressed(
     shell: Shell, source: Path, content: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(upload, "compress_file_chunk", lambda *_: pytest.fail("it was packed"))
+    monkeypatch.setattr(compression, "_get_shared_chunk", lambda *_: pytest.fail("it was packed"))
     push(shell, source, tmp_path / "there", pack=True)
     source.write_bytes(compressible_data(SIZE))
     push(shell, source, tmp_path / "there")
