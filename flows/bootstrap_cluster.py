@@ -46,7 +46,7 @@ from tasks.operations.bootstrap.changes import diff_against_cluster_file
 from tasks.operations.control_plane.phases import replace_lost_nodes
 from tasks.operations.control_plane.prepare import check_endpoint_can_be_set, is_control_plane_lost
 from tasks.operations.control_plane.record import find_unfinished_nodes
-from tasks.operations.restore.hooks import pending_hook_names, plan_post_verification_hooks
+from tasks.operations.restore.hooks import pending_hook_names, plan_due_hooks, plan_post_verification_hooks
 from tasks.operations.restore.previous_data import plan_rest_of_interrupted_restore
 from tasks.operations.restore.repetition import is_created_from_snapshot
 from tasks.operations.shared_steps.first_timeline import ClusterIdentity
@@ -72,7 +72,7 @@ def bootstrap_cluster(cluster: Cluster, options: BootstrapCluster) -> BootstrapR
         return bootstrap_control_plane(state, snapshot.owner, snapshot.request, options)
     check_endpoint_can_be_set(state, options.api_endpoint)
     checks.check_bootstrap_can_help(state)
-    if not snapshot and checks.can_only_start_members(state):
+    if not snapshot and checks.can_only_start_members(state, has_due_hooks=bool(plan_due_hooks(state).steps)):
         is_confirmed = options.confirm == cluster.name
         return only_start_stopped_members(state if is_confirmed else keep_current_settings(state), options)
 
@@ -185,10 +185,15 @@ def confirm_risks(
 def only_start_stopped_members(state: ClusterState, options: BootstrapCluster) -> BootstrapReport:
     """Start the members that have current data, although other hosts need more: this may restore the quorum.
 
+    Clients that an interrupted restore has stopped are then started, too.
+
     Raises:
         Refused: The members were started, and the other hosts still need more; the error says what.
     """
-    compute_plan = phases.plan_start_stopped_members
+
+    def compute_plan(state: ClusterState) -> Plan:
+        return phases.plan_start_stopped_members(state, then=[plan_due_hooks(state)])
+
     plan = compute_plan(state)
     publish_plan(plan)
     check_needs(state.cluster, plan, state.facts, plan_only=options.plan_only)

@@ -99,7 +99,7 @@ class RestoreReport(PlannedReport):
     api_endpoint: str = ""
     """Where nodes and clients reach Kubernetes, if a lost control plane was restored."""
     missing: list[str] = Field(default_factory=list)
-    """Hosts that stopped responding, and lack the data."""
+    """Hosts that lack the data, since they stopped responding, or their copy failed."""
     cluster_argument: RenderOnly[str]
     left_out: RenderOnly[tuple[str, ...]] = ()  # hosts that were declared dead
     apply_command: RenderOnly[Wording] = ""
@@ -180,7 +180,7 @@ class RestoreReport(PlannedReport):
 
     def _render_hosts_without_data(self) -> Iterator[Block]:
         if self.missing:
-            yield Text(f"{', '.join(self.missing)} stopped responding, and lacks the restored data", "error")
+            yield Text(f"{', '.join(self.missing)} has failed, and lacks the restored data", "error")
         if self.left_out:
             yield Text(f"without {', '.join(self.left_out)}, the cluster survives fewer failures", "warning")
         if self.missing or self.left_out:
@@ -291,7 +291,7 @@ def report_restore(restore: Restore, outcome: Outcome | None, api_endpoint: str 
     """The report of a restore whose plan was applied, with the members' current status."""
     assert outcome is not None, "the plan of a restore is never empty"  # noqa: S101
     loss = compute_final_loss(restore, outcome)
-    restored_hosts = {host.name for host in restore.cluster.hosts} - {*outcome.lost_hosts}
+    restored_hosts = {host.name for host in restore.cluster.hosts} - {*outcome.missing_members}
     return RestoreReport(
         plan=PlanModel.from_plan(outcome.plan),
         applied=True,
@@ -312,7 +312,7 @@ def report_restore(restore: Restore, outcome: Outcome | None, api_endpoint: str 
         api_servers_failed=outcome.failed_api_servers,
         api_endpoint=api_endpoint,
         has_api_servers=bool(find_api_servers(restore.cluster, restore.state.facts)),
-        missing=list(outcome.lost_hosts),
+        missing=list(outcome.missing_members),
         left_out=restore.request.lost_hosts,
         cluster_argument=restore.cluster.cli_argument,
         data_description=describe_restored_data(restore),

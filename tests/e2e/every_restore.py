@@ -99,6 +99,10 @@ CASES = [
     ("etcd-02/switch", POWER_CUT, 2),
     ("etcd-02/start", KILLED, 2),
     ("etcd-02/gate", POWER_CUT, 0),
+    # After a loss of the quorum, etcd-01 and the survivor come first, and clients write while etcd-02 gets the data.
+    ("etcd-02/push", KILLED, 2),
+    ("etcd-02/push", POWER_CUT, 2),
+    ("etcd-02/unpack", KILLED, 2),
     ("etcd-03/switch", KILLED, 0),
     ("etcd-03/start", POWER_CUT, 2),
     ("etcd-03/gate", KILLED, 2),

@@ -204,6 +204,7 @@ class RestoreHook:
     command: str
     timeout: float  # seconds
     secrets: tuple[tuple[str, SecretRef], ...] = ()  # environment variables and the references to their values
+    is_built_in: bool = False  # whether it is ours, for a kubeadm node; the hooks for other nodes don't depend on it
 
 
 @dataclass(frozen=True)

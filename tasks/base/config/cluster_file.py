@@ -342,7 +342,7 @@ def _static_pod_hooks(name: str, command: str, hosts: Iterable[Host]) -> Iterato
     """Hooks that stop or start Kubernetes on the hosts of kubeadm's members."""
     for host in hosts:
         if host.is_kubeadm_node:
-            yield RestoreHook(f"{name}-{host.name}", host, command, timeout=120.0)
+            yield RestoreHook(f"{name}-{host.name}", host, command, timeout=120.0, is_built_in=True)
 
 
 def _merge_ssh_sections(defaults: SshSection, overrides: SshSection) -> SshSection:

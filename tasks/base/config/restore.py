@@ -91,7 +91,8 @@ class RestoreSection(ConfigSection):
     )
     after_verification: tuple[HookSection, ...] = config_field(
         (),
-        "Run one after the other once the restored cluster is verified (start kube-apiservers, restart controllers). "
+        "Run one after the other once the restored cluster is verified (start kube-apiservers, restart controllers); "
+        "after a loss of the quorum, once a majority is, unless they run on another member's host. "
         "All of them run; if one fails, the exit code is 1 and the cluster keeps running. Default: none.",
         [{"name": "start-apiserver", "machine": "10.0.0.21", "command": "systemctl start kube-apiserver"}],
         max_length=50,

@@ -12,6 +12,7 @@ from itertools import chain
 from pathlib import Path
 
 from tasks.base.config.cluster import Cluster
+from tasks.base.local.incoming_database import IncomingDatabase, announce_database
 from tasks.base.local.invoking_user import borrow_input_file
 from tasks.base.local.scratch import check_local_disk_space
 from tasks.base.messages import Command, Message, Options
@@ -69,7 +70,9 @@ def fetch_source(
         path = borrow_input_file(Path(choice.file), scratch)
         source_file = path if is_packed_file(path) else _copy_named_file(path, scratch)  # unpacking copies it, too
         plain_file = unpack_snapshot_file(source_file, scratch, cluster).replace(scratch / path.name)
-        return add_store_contents(cluster, RestoreSource(Database.from_file(plain_file).verify(cluster)))
+        database = Database.from_file(plain_file)
+        announce_database(IncomingDatabase(plain_file, plain_file.stat().st_size))
+        return add_store_contents(cluster, RestoreSource(database.verify(cluster)))
     only_latest = choice.snapshot in ("", "latest")
     with open_repository(cluster, choice.store, only_latest=only_latest, with_backlog=True) as repository:
         return fetch_stored_source(repository, choice, accept, scratch, uuid, marks_damage=marks_damage)

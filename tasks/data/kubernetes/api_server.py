@@ -170,7 +170,7 @@ def plan_api_check(cluster: Cluster, facts: Mapping[str, HostFacts]) -> Phase:
 
 def _wait_for_api_servers(pods: Mapping[str, StaticPod], context: RunContext) -> None:
     cluster = context.cluster
-    hosts = cluster.with_only_hosts(pods.keys() - {*context.outcome.lost_hosts}).hosts
+    hosts = cluster.with_only_hosts(pods.keys() - {*context.outcome.missing_members}).hosts
     seconds = cluster.etcd.start_timeout
     checks = run_on_hosts(hosts, lambda host: _wait.submit(host, pods[host.name], seconds))
     try:

@@ -419,6 +419,12 @@ _MEMBERS = (
         processes.advise_on_unreachable_members,
     ),
     Diagnosis(
+        "clients-stopped",
+        "A restore has not run its last hooks, and only a majority of the members has its data.",
+        "`bootstrap-cluster` runs them.",
+        restore.advise_on_stopped_clients,
+    ),
+    Diagnosis(
         "learner-not-in-file",
         "A member has to join, but the one learner that etcd allows is not in the cluster file.",
         "Remove the learner with `etcdctl`.",

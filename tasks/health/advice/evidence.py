@@ -157,6 +157,7 @@ class Evidence:
         backup: None if the cluster file has no store, or if none was read.
         unfinished_nodes: Names of the new nodes of a control plane whose restore is unfinished.
         pending_hooks: Names of the hooks that still have to run after a restore.
+        are_hooks_due: Whether one of them needs only the members that serve.
         hosts_with_unstored_data: The hosts with data that a restore has replaced, and has not stored yet.
         wrong_voters: Set if raft and the member list differ.
         api_servers: With kubeadm, the status of the API server on each host.
@@ -180,6 +181,7 @@ class Evidence:
     backup: NewestBackup | None = None
     unfinished_nodes: tuple[str, ...] = ()
     pending_hooks: tuple[str, ...] = ()
+    are_hooks_due: bool = False
     hosts_with_unstored_data: tuple[str, ...] = ()
     data_difference: DataDifference | None = None
     missing_data: MissingData | None = None

@@ -302,6 +302,14 @@ def list_other_sources(state: ClusterState, fallback: str) -> tuple[list[NextSte
     return restores or [from_file], _list_salvage_steps(evidence)
 
 
+def advise_on_stopped_clients(evidence: Evidence) -> Advice | None:
+    """Advise to start the clients before a member is rebuilt, which may take long."""
+    if not evidence.are_hooks_due or evidence.recovery != "replace":
+        return None
+    headline = "A majority of the members serves, but their clients may still be stopped after a restore."
+    return Advice(headline, (bootstrap_step(evidence.cluster, "Start the clients; that says what to repair next"),))
+
+
 def advise_on_unfinished_restore(evidence: Evidence) -> Advice | None:
     """Advise to finish a restore whose members serve."""
     if evidence.recovery != "healthy":

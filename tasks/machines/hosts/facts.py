@@ -190,6 +190,7 @@ class DataDirFact:
     separate_log_dir: ForeignText = ""  # the wal-dir of another tool's member; empty if the log is in the directory
     is_log_header_damaged: bool = False  # whether the start of that log was read, and has no ids
     has_seen_election: bool = False  # whether that log shows one, so that the data was in use in a cluster
+    partial_bytes: UInt64 = 0  # used by unfinished copies of restores; the next restore removes or continues them
     database_bytes: UInt64 = 0  # size of the database in the directory in use; 0 if there is none
     database_written: float = 0.0  # Unix time of the last write to it
     log_written: float = 0.0  # Unix time of the last write to the log in the directory in use; 0 if there is none

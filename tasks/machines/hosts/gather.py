@@ -281,6 +281,7 @@ def _parse_data_dir_fact(query: FactQuery, lines: FactLines) -> DataDirFact:
         mode=int(mode, 8),
         mount_point=lines.first("data_mount") == "yes",
         free_bytes=int(free) if free is not None else None,
+        partial_bytes=sum(int(row[0]) for row in lines.rows("data_partial", 1)),
         path=lines.first_text("data_path").strip() or query.data_dir,
         users=[_parse_data_dir_process(lines, row) for row in lines.rows("data_user", 4)],
         purged_by=[row[0] for row in lines.rows("data_package", 1)],

@@ -168,7 +168,9 @@ report_data_dir() {
   separate_logs=$(find_separate_log_dir "$1")
   [ -z "$separate_logs" ] || blob data_log_dir "$separate_logs"
   for dir in "$1"/.[0-9]*.part; do  # of restores that were interrupted
-    [ ! -d "$dir" ] || printf 'data\tprepared\t%s\t\n' "$(printf %s "$dir" | base64 -w0)"
+    [ -d "$dir" ] || continue
+    printf 'data\tprepared\t%s\t\n' "$(printf %s "$dir" | base64 -w0)"
+    used=$(du -sxB1 -- "$dir" 2>/dev/null) && plain data_partial "${used%%[!0-9]*}"
   done
   for dir in "$1" "$1"/*; do
     if [ "$dir" = "$1" ]; then  # it may be only another name of a timeline's data

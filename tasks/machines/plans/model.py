@@ -27,6 +27,7 @@ from tasks.machines.ssh.shell import Shell
 PhaseRole = Literal[
     "start-members",
     "await-members",
+    "start-clients",
     "rolling-restart",
     "defragment",
     "clear-alarm",
@@ -34,6 +35,7 @@ PhaseRole = Literal[
     "store-safety-snapshot",
     "remove-old-data",
     "switch-version",
+    "copy-data",
 ]
 
 #: ``keys``: those that encrypt and sign a snapshot. ``store``: these, and a store for it. ``upload``: these, and a
@@ -364,7 +366,9 @@ class Outcome:
         failed_hooks: Why hooks failed that did not end the run, by name.
         failed_api_servers: Why API servers do not work after a restore, by the name of their host.
         unverified_api_servers: Hosts whose API server could not be asked.
+        failed_copies: Hosts whose copy of restored data has failed, so that others were started first.
         lost_hosts: Hosts that have stopped responding; the run has continued without them.
+        missing_members: These hosts, and those that respond, but could not get the restored data.
     """
 
     plan: Plan
@@ -378,7 +382,9 @@ class Outcome:
     failed_hooks: dict[str, Wording] = field(default_factory=dict)
     failed_api_servers: dict[str, Wording] = field(default_factory=dict)
     unverified_api_servers: tuple[str, ...] = ()
+    failed_copies: tuple[str, ...] = ()
     lost_hosts: tuple[str, ...] = ()
+    missing_members: tuple[str, ...] = ()
 
     @property
     def timings(self) -> tuple[tuple[str, float], ...]:

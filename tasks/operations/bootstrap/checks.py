@@ -46,15 +46,15 @@ def check_file_has_all_voters(state: ClusterState, plan: Plan) -> None:
         raise diagnose_cluster(state).to_error()
 
 
-def can_only_start_members(state: ClusterState) -> bool:
-    """Whether members can be started or waited for, but the cluster is not healthy afterwards: other hosts are lost or
-    broken.
+def can_only_start_members(state: ClusterState, *, has_due_hooks: bool = False) -> bool:
+    """Whether members or clients can be started or waited for, but the cluster is not healthy afterwards: other hosts
+    are lost or broken.
 
     Raises:
         Refused: One of these members already runs at another address.
     """
     steps, after_start = rules.sequence(state.observed, rules.next_start_step)
-    if not steps and not find_silent_members(state):
+    if not (steps or has_due_hooks or find_silent_members(state)):
         return False
     if rules.advise_recovery(after_start) == "healthy" or state.blocking_errors or state.unmounted:
         return False
@@ -68,7 +68,9 @@ def check_no_work_remains(state: ClusterState, start_plan: Plan) -> None:
     facts = gather_all_facts(state.cluster.with_only_hosts(state.facts))
     advice = diagnose_cluster(refresh_state(state, facts))
     if not advice.is_healthy:
-        raise advice.to_error(f"started: {', '.join(start_plan.hosts)}")
+        has_hooks = start_plan.has_role("start-clients")
+        names = [name for phase in start_plan.phases if phase.role != "start-clients" for name in phase.hosts]
+        raise advice.to_error(f"started: {', '.join([*dict.fromkeys(names), *['the clients'] * has_hooks])}")
 
 
 @contextmanager

@@ -1,6 +1,6 @@
 """The phases of bootstrap-cluster. Pure. Their order is in :func:`flows.bootstrap_cluster.plan_bootstrap`."""
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from datetime import UTC, datetime
 
 from tasks.base.config.cluster import Host
@@ -121,8 +121,11 @@ def reclaim_space_if_full(state: ClusterState, accept: Collection[str]) -> list[
     return plan_nospace_recovery(survey_from_state(state, is_reconfigured=True), state.cluster, state.facts, accept)
 
 
-def plan_start_stopped_members(state: ClusterState) -> Plan:
+def plan_start_stopped_members(state: ClusterState, then: Iterable[Phase] = ()) -> Plan:
     """The plan that only starts members with current data, while other hosts need more than that.
+
+    Args:
+        then: Phases to run when the members are ready.
 
     Raises:
         Refused, PkiError: A member fails on a setup that differs from the cluster file, and can't be repaired.
@@ -137,7 +140,7 @@ def plan_start_stopped_members(state: ClusterState) -> Plan:
     liveness_checks = (plan_liveness_check(cluster, host) for host in cluster.with_only_hosts(started - awaited).hosts)
     phases.append(host_phase("check-member", "verify that the members stay up", liveness_checks))
     phases.append(wait_for_members(cluster, find_silent_members(state)))
-    plan = make_plan("bootstrap-cluster", cluster.name, phases, authority=authority)
+    plan = make_plan("bootstrap-cluster", cluster.name, [*phases, *then], authority=authority)
     other_hosts = ", ".join(host.name for host in state.cluster.hosts if host.name not in plan.hosts)
     return plan.with_notes(f"{other_hosts}: not changed by this run")
 

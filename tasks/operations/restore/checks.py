@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 
-from tasks.base.config.cluster import Cluster
+from tasks.base.config.cluster import Cluster, Host
 from tasks.base.config.recovery_target import parse_recovery_target
 from tasks.base.copy_id import CopyId
 from tasks.base.messages import Command, Message, Options
@@ -216,15 +216,19 @@ def check_hosts_can_restore(restore: Restore) -> None:
 
 def _restore_host_errors(cluster: Cluster, state: ClusterState, required_disk_bytes: int) -> list[EtcdFlowsError]:
     errors = list[EtcdFlowsError]()
-    purpose = "for the restored data and etcd's log"
     for host in cluster.hosts:
         facts = state.facts[host.name]
         install = plan_install_etcd(cluster, host, facts, replaces_data=True)
         if isinstance(install, Refused):
             errors.append(install)
-        errors += host_ownership_errors(cluster, host, facts)
-        errors += disk_space_errors(host, facts, required_disk_bytes, purpose)
+        errors += list_host_errors(cluster, host, facts, required_disk_bytes)
     return errors
+
+
+def list_host_errors(cluster: Cluster, host: Host, facts: HostFacts, required_disk_bytes: int) -> list[EtcdFlowsError]:
+    """Return the reasons not to write restored data to a host: it belongs to another cluster, or lacks space. Pure."""
+    purpose, needed = "for the restored data and etcd's log", required_disk_bytes - facts.data_dir.partial_bytes
+    return [*host_ownership_errors(cluster, host, facts), *disk_space_errors(host, facts, needed, purpose)]
 
 
 def predict_restore_errors(state: ClusterState, name: str, etcd_version: str, db_bytes: int) -> list[EtcdFlowsError]:

@@ -16,6 +16,7 @@ from tasks.base.output.progress import emit
 from tasks.base.output.units import replace_unprintable
 from tasks.base.overrides import Override
 from tasks.base.run import task
+from tasks.data.cluster.state import ClusterState
 from tasks.errors import CommandFailed, EtcdFlowsError
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.install.host_steps import pending_hooks_path
@@ -25,6 +26,7 @@ from tasks.machines.plans.phases import ClusterPhase, report_step
 from tasks.machines.ssh.errors import is_transient_host_error
 from tasks.machines.ssh.scripts import EXPORT_PROXY_SCRIPT
 from tasks.machines.ssh.shell import FileWrite, ScriptGuard, Shell, open_shell
+from tasks.machines.timelines import rules
 from tasks.operations.restore.model import RestoreRequest
 
 _MAX_OUTPUT_LINES = 40  # the log shows at most this many lines of a hook's output
@@ -59,9 +61,7 @@ def select_hooks(cluster: Cluster, request: RestoreRequest) -> RestoreHooks:
     """
     if request.creates_cluster:
         return RestoreHooks((), ())
-    lost = set(request.lost_hosts)
-    for host in map(cluster.host, request.lost_hosts):
-        lost |= {host.address, host.peer_address, host.ssh.address}
+    lost = _list_machine_names(map(cluster.host, request.lost_hosts))
 
     def without_lost(hooks: Iterable[RestoreHook]) -> Iterator[RestoreHook]:
         for hook in hooks:
@@ -72,6 +72,24 @@ def select_hooks(cluster: Cluster, request: RestoreRequest) -> RestoreHooks:
 
     before_stop = () if Override.NO_HOOKS in request.accept else cluster.restore.before_stop
     return RestoreHooks(tuple(without_lost(before_stop)), tuple(without_lost(cluster.restore.after_verification)))
+
+
+def _list_machine_names(hosts: Iterable[Host]) -> set[str]:
+    """All that a hook may name these hosts by."""
+    return {name for host in hosts for name in (host.name, host.address, host.peer_address, host.ssh.address)}
+
+
+def list_waiting_hooks(cluster: Cluster, later_hosts: Iterable[Host]) -> list[str]:
+    """Return the names of the ``after_verification`` hooks that can't run until these members have started. Pure.
+
+    A hook may need the member of the host that it runs on, and all that follow an operator's hook may need that hook.
+    """
+    machines, names, must_all_wait = _list_machine_names(later_hosts), list[str](), False
+    for hook in cluster.restore.after_verification:
+        if must_all_wait or hook.host.name in machines:
+            names.append(hook.name)
+            must_all_wait |= not hook.is_built_in
+    return names
 
 
 def plan_before_stop_hooks(cluster: Cluster) -> Phase:
@@ -97,13 +115,17 @@ def plan_before_stop_hooks(cluster: Cluster) -> Phase:
     return ClusterPhase("run-stop-hooks", "run the hooks before the stop", steps, run_hooks, reports_steps=True)
 
 
-def plan_post_verification_hooks(cluster: Cluster, names: Collection[str] | None = None) -> Phase:
+def plan_post_verification_hooks(
+    cluster: Cluster, names: Collection[str] | None = None, waiting: Collection[str] = ()
+) -> Phase:
     """The phase that runs the ``after_verification`` hooks in order. Failures are recorded in the outcome.
 
     Args:
         names: Run only the hooks with these names; None for all.
+        waiting: Names of hooks that are left to a later phase, and so stay in the hosts' note.
     """
-    hooks = tuple(hook for hook in cluster.restore.after_verification if names is None or hook.name in names)
+    hooks = [hook for hook in cluster.restore.after_verification if names is None or hook.name in names]
+    hooks = [hook for hook in hooks if hook.name not in waiting]
     steps = tuple(_plan_hook(hook, "after") for hook in hooks)
 
     def run_hooks(context: RunContext) -> None:
@@ -115,9 +137,10 @@ def plan_post_verification_hooks(cluster: Cluster, names: Collection[str] | None
                 failed_hooks.pop(hook.name, None)
             except EtcdFlowsError as error:
                 failed_hooks[hook.name] = Message(f"on {step.host}: ", error.message)
-        _record_pending_hooks(context, list(failed_hooks))
+        _record_pending_hooks(context, [*failed_hooks, *waiting])
 
-    return ClusterPhase("run-start-hooks", "run the hooks after the verification", steps, run_hooks, reports_steps=True)
+    name = "run the hooks after the verification"
+    return ClusterPhase("run-start-hooks", name, steps, run_hooks, reports_steps=True, role="start-clients")
 
 
 def _plan_hook(hook: RestoreHook, when: Literal["before", "after"]) -> Step:
@@ -198,3 +221,21 @@ def pending_hook_names(facts: Mapping[str, HostFacts], cluster: Cluster) -> tupl
     for host in cluster.with_only_hosts(facts).hosts:
         recorded_names.update(facts[host.name].file(pending_hooks_path(host)).text.split())
     return tuple(hook.name for hook in cluster.restore.after_verification if hook.name in recorded_names)
+
+
+def list_due_hooks(facts: Mapping[str, HostFacts], cluster: Cluster, serving_names: Collection[str]) -> list[str]:
+    """Return those of :func:`pending_hook_names` that can run while only these members serve. Pure."""
+    waiting = list_waiting_hooks(cluster, (host for host in cluster.hosts if host.name not in serving_names))
+    is_quorum = len(serving_names) >= cluster.quorum
+    return [name for name in pending_hook_names(facts, cluster) if is_quorum and name not in waiting]
+
+
+def plan_due_hooks(state: ClusterState) -> Phase:
+    """Plan the pending hooks that can run once all members with current data are started, if others have none."""
+    _, after_start = rules.sequence(state.observed, rules.next_start_step)
+    serving = [
+        host.name for host in after_start.hosts if rules.is_serving_timeline(host, state.current_timeline_number)
+    ]
+    due = list_due_hooks(state.facts, state.cluster, serving)
+    waiting = [name for name in pending_hook_names(state.facts, state.cluster) if name not in due]
+    return plan_post_verification_hooks(state.cluster, due, waiting)

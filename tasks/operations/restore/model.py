@@ -1,6 +1,6 @@
 """What a restore is made of: the request, the data that every member gets, and the state of the cluster."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from enum import StrEnum
@@ -21,6 +21,7 @@ from tasks.machines.install.data_dirs import build_state_file
 from tasks.machines.pki.authority import CertificateAuthority
 from tasks.machines.pki.plan import PkiPlan, plan_certificates
 from tasks.machines.plans.model import Outcome
+from tasks.machines.ssh.upload import HeadStart
 from tasks.machines.timelines import rules
 from tasks.machines.timelines.host_timelines import get_state_file, known_timeline_numbers
 from tasks.machines.timelines.record import StateFile, Timeline, timeline_data_dir
@@ -130,13 +131,36 @@ class RestoreRequest:
         return self.choice
 
 
+def select_members(state: ClusterState, request: RestoreRequest) -> Cluster:
+    """The members of the restored cluster: lost hosts stay members, unless a majority is lost. Pure."""
+    if rules.has_split_brain_risk(state.observed) and not request.creates_cluster:
+        return state.cluster.with_only_hosts(state.facts)
+    return state.cluster
+
+
+def choose_first_hosts(
+    state: ClusterState, majority: int, holder: str, failed: Collection[str] = ()
+) -> tuple[Host, ...]:
+    """Return the hosts that get the data before the stop: all that respond, or a majority if clients wait. Pure.
+
+    Args:
+        holder: Name of the host that has the data on its own disk, and so needs no transfer; empty for none.
+        failed: Names of hosts that are taken only if there are no others.
+    """
+    hosts = state.cluster.with_only_hosts(state.facts).hosts
+    ranking = sorted(hosts, key=lambda host: (host.name in failed, host.name != holder))
+    return tuple(host for host in hosts if state.quorum or host in ranking[:majority])
+
+
 class Milestone(StrEnum):
-    """The phases whose times show how long the outage took."""
+    """The phases that show how far a restore has come, and how long its outage took."""
 
     CLIENTS_STOPPED = "clients-stopped"
     STOPPED = "stopped"
     WRITABLE = "writable"
     VERIFIED = "verified"
+    CLIENTS_STARTED = "clients-started"
+    ALL_COPIED = "all-copied"
     API_CHECKED = "api-checked"
 
 
@@ -153,6 +177,8 @@ class Restore:
         current_keys: How many keys the cluster has now; None if they could not be counted.
         planned_at: Unix time.
         previous_auth: The last known status of the cluster's authentication; None if unknown, and for a clone.
+        head_starts: What hosts have got while the data was read, by name (:mod:`.early_copy`).
+        failed_copies: Hosts whose copy has failed in this run; they get their next attempt after the others.
     """
 
     state: ClusterState
@@ -165,6 +191,8 @@ class Restore:
     current_keys: int | None = None
     planned_at: float = 0.0
     previous_auth: PreviousAuth | None = None
+    head_starts: Mapping[str, HeadStart] = field(default_factory=dict, repr=False)
+    failed_copies: tuple[str, ...] = ()
 
     @cached_property
     def cluster(self) -> Cluster:
@@ -175,6 +203,18 @@ class Restore:
     def was_down(self) -> bool:
         """Whether the cluster served no client before the restore."""
         return self.state.quorum is None and not self.request.creates_cluster
+
+    @cached_property
+    def first_hosts(self) -> tuple[Host, ...]:
+        """The hosts that get the data before any member is stopped; see :func:`choose_first_hosts`."""
+        if self.request.creates_cluster:  # the same command has to complete it after an interruption
+            return self.cluster.hosts
+        return choose_first_hosts(self.state, self.data.majority, self.data.source.original.host, self.failed_copies)
+
+    @property
+    def later_hosts(self) -> tuple[Host, ...]:
+        """The hosts that are held like all others, but get the data only when clients can write."""
+        return self.start_order[len(self.first_hosts) :]
 
     @property
     def may_accept_writes(self) -> bool:
@@ -210,7 +250,10 @@ class Restore:
         source = (self.data.source.timeline, max(self.data.source.revision, 1))
         observed = self.state.observed
         none_held = not any(host.held for host in observed.hosts)
-        attempt = rules.RestoreAttempt(self.data.timeline_number, source, self.request.choice.is_explicit, none_held)
+        is_named, first_names = self.request.choice.is_explicit, {host.name for host in self.first_hosts}
+        attempt = rules.RestoreAttempt(self.data.timeline_number, source, is_named, none_held, self.was_down)
+        hosts = sorted(observed.hosts, key=lambda host: host.name not in first_names)
+        observed = observed._replace(hosts=tuple(hosts))
         keeps_lost_hosts = len(self.data.member_names) == len(self.state.cluster.hosts)
         start = rules.state_at_restore_start(observed, attempt, all_members=keeps_lost_hosts)
         steps, _ = rules.sequence(start._replace(store=(source,)), lambda view: rules.next_restore_step(view, attempt))

@@ -2,19 +2,19 @@
 
 If a member's data is restored, the file for the hosts is that member's database, or differs from it in a few pages. So
 its own host starts from its disk, the others may start from a snapshot that they request from it, and the worker sends
-only the blocks that differ. That merely saves time: whatever a host fails to get in this way, it gets from the worker.
+only the blocks that differ. Hosts that come after the majority may start from a snapshot of a restored member. That
+merely saves time: whatever a host fails to get in this way, it gets from the worker.
 """
 
 from dataclasses import dataclass, replace
 
 from tasks.base.config.cluster import Host
-from tasks.data.cluster.state import ClusterState
 from tasks.machines.etcd.etcdctl import print_snapshot_script
 from tasks.machines.etcd.members import with_running_settings
 from tasks.machines.hosts.data_dir_files import MEMBER_DB_PATH
 from tasks.machines.ssh.link_speed import is_worth_compressing
 from tasks.machines.ssh.upload import SimilarData
-from tasks.operations.restore.model import RestoredData
+from tasks.operations.restore.model import Restore
 
 
 @dataclass(frozen=True)
@@ -46,7 +46,7 @@ class RunningMember:
     @property
     def origin(self) -> str:
         """Where the data comes from, for the plan."""
-        return f"directly from {self.member.name} if the link to this machine is slow"
+        return f"directly from {self.member.name} if that is faster"
 
     def saves_time(self, host: Host, size: int) -> bool:
         """Whether the host's link to the worker is slow: etcd's stream takes more CPU time than a compressed upload."""
@@ -61,8 +61,11 @@ class RunningMember:
 NearbyData = OwnDatabase | RunningMember
 
 
-def find_nearby_data(state: ClusterState, data: RestoredData, host: Host) -> NearbyData | None:
+def find_nearby_data(restore: Restore, host: Host) -> NearbyData | None:
     """Return where a host finds nearly the file that it is to get; None if only the worker has it. Pure."""
+    state, data = restore.state, restore.data
+    if host in restore.later_hosts:  # the previous members are stopped by then
+        return RunningMember(restore.first_hosts[0])
     listing, name = data.source.original.listing, data.source.original.host
     if name not in state.facts or data.compacted:
         return None

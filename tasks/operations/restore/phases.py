@@ -28,7 +28,7 @@ from tasks.machines.install.host_steps import plan_readiness_check, plan_system_
 from tasks.machines.install.liveness import plan_liveness_check
 from tasks.machines.plans.model import Phase, RunContext, Step
 from tasks.machines.plans.phases import ClusterPhase, HostPhase, host_phase
-from tasks.operations.restore.hooks import plan_before_stop_hooks, plan_post_verification_hooks
+from tasks.operations.restore.hooks import list_waiting_hooks, plan_before_stop_hooks, plan_post_verification_hooks
 from tasks.operations.restore.model import Milestone, Restore
 from tasks.operations.restore.nearby_data import find_nearby_data
 from tasks.operations.restore.previous_data import (
@@ -111,19 +111,34 @@ def record_current_timeline(restore: Restore) -> list[Phase]:
     return restore.first_timeline.phases
 
 
-def copy_and_unpack(restore: Restore, meanwhile: Phase) -> Phase:
-    """Copy the snapshot to each host, and create a new data directory from it, next to the one in use."""
-    steps = tuple(step for host in restore.start_order for step in _copy_steps(restore, host))
-    return HostPhase("copy-data", "copy the data to all hosts", steps, meanwhile=meanwhile)
+def copy_and_unpack(restore: Restore, meanwhile: Phase | None = None) -> Phase:
+    """Copy the snapshot to the first hosts, and create a new data directory from it, next to the one in use.
+
+    All hosts get their note about the previous data now, since the commit replaces that on each of them.
+    """
+    steps, directories = list[Step | None](), list_data_dirs_to_note(restore)
+    for host in restore.start_order:
+        if host in restore.first_hosts:
+            steps += _copy_steps(restore, host)
+        steps.append(plan_note(restore.state, host, directories))
+    name = f"copy the data to {'a majority of the' if restore.later_hosts else 'all'} hosts"
+    return replace(host_phase("copy-data", name, steps, role="copy-data"), meanwhile=meanwhile)
+
+
+def copy_to_later_hosts(restore: Restore, hosts: Iterable[Host]) -> Phase:
+    """Like :func:`copy_and_unpack`, for hosts that clients have not waited for."""
+    steps = (step for host in hosts for step in _copy_steps(restore, host))
+    name = "copy the data to the other hosts"
+    return host_phase("copy-data", name, steps, milestone=Milestone.ALL_COPIED, role="copy-data")
 
 
 def _copy_steps(restore: Restore, host: Host) -> Iterator[Step]:
     data = restore.data
     # The new directory is named after the time of the run, so a plan can't name it.
     summary = f"copy {data.source.name} ({format_size(data.file.digest.bytes)}) to {host.paths.data_dir}"
-    if nearby := find_nearby_data(restore.state, data, host):
+    if nearby := find_nearby_data(restore, host):
         summary += f", {nearby.origin}"
-    yield Step(host.name, "push", summary, PushSnapshot(data, nearby))
+    yield Step(host.name, "push", summary, PushSnapshot(data, nearby, restore.head_starts.get(host.name)))
     summary, why = "unpack it into a new directory there", ""
     if data.revision_bump:
         summary += f", revisions raised by {data.revision_bump}"
@@ -132,8 +147,6 @@ def _copy_steps(restore: Restore, host: Host) -> Iterator[Step]:
         summary += ", raft log started above the previous one"
         why = "; ".join(filter(None, [why, "clients with a password must be told to log in again"]))
     yield Step(host.name, "unpack", summary, UnpackSnapshot(restore), why=why)
-    if note := plan_note(restore.state, host, list_data_dirs_to_note(restore)):
-        yield note
 
 
 def trial_start(restore: Restore) -> Phase:
@@ -238,9 +251,24 @@ def verify_restored_data(restore: Restore, hosts: Iterable[Host]) -> Phase:
     return ClusterPhase("verify-data", "verify the restored data", steps, verify, milestone=Milestone.VERIFIED)
 
 
+def verify_later_hosts(restore: Restore) -> Phase:
+    """Like :func:`verify_restored_data`, for the members that were started last, and one that is verified already."""
+    hosts = (restore.first_hosts[0], *restore.later_hosts) if restore.later_hosts else ()
+    return replace(verify_restored_data(restore, hosts), name="verify the other members")
+
+
 def run_hooks_after_verification(restore: Restore) -> Phase:
-    """Run the cluster file's hooks that start clients. If one fails, the others still run."""
-    return plan_post_verification_hooks(restore.cluster)
+    """Run the hooks that start clients, except those that wait for a later host. If one fails, the others still run."""
+    phase = plan_post_verification_hooks(
+        restore.cluster, waiting=list_waiting_hooks(restore.cluster, restore.later_hosts)
+    )
+    return replace(phase, milestone=Milestone.CLIENTS_STARTED)
+
+
+def run_waiting_hooks(restore: Restore) -> Phase:
+    """Run the hooks that may need the member of a later host, such as the API server on its node."""
+    phase = plan_post_verification_hooks(restore.cluster, list_waiting_hooks(restore.cluster, restore.later_hosts))
+    return replace(phase, name="run the remaining hooks")
 
 
 def verify_kubernetes(restore: Restore) -> Phase:

@@ -36,7 +36,6 @@ from tasks.machines.install.identity import find_cluster_uuid
 from tasks.machines.pki.authority import load_ca_without_key
 from tasks.machines.releases.etcd_tools import release_for_snapshot
 from tasks.machines.releases.etcd_versions import version_features
-from tasks.machines.timelines import rules
 from tasks.machines.timelines.host_timelines import known_timeline_numbers
 from tasks.machines.timelines.record import Timeline, new_timeline, new_timeline_number
 from tasks.operations.restore.auth import check_auth_stays_enabled
@@ -51,7 +50,7 @@ from tasks.operations.restore.declared_users import plan_restored_users
 from tasks.operations.restore.encryption import check_api_servers_can_decrypt
 from tasks.operations.restore.hooks import select_hooks
 from tasks.operations.restore.leases import choose_revoked_ttl
-from tasks.operations.restore.model import Restore, RestoredData, RestoreRequest
+from tasks.operations.restore.model import Restore, RestoredData, RestoreRequest, select_members
 from tasks.operations.restore.previous_auth import find_previous_auth, find_serving_auth
 from tasks.operations.restore.revision_bump import compute_revision_bump
 
@@ -109,7 +108,7 @@ def prepare_restore(state: ClusterState, source: RestoreSource, request: Restore
     loss = Loss() if request.clone else source.compute_loss(state, creates_cluster=request.creates_cluster)
     # A restore of the newest data is rolled back if there are later writes.
     loss = replace(loss, has_later_writes=bool(state.views) and request.choice.is_explicit and not request.clone)
-    members = _select_members(state, request)
+    members = select_members(state, request)
     names = [host.name for host in members.hosts if host.name not in state.lost_hosts]  # its user may have been deleted
     planned_at = request.approval_asked_at or time.time()
     revoked_ttl = choose_revoked_ttl(request.leases, source, state.facts.values(), planned_at)
@@ -194,13 +193,6 @@ def refresh_restore(restore: Restore, facts: Mapping[str, HostFacts]) -> Restore
     if restore.cluster.clients is None:
         check_auth_stays_enabled(find_serving_auth(state), restore.data.source, request.accept, request.choice.option)
     return replace(restore, state=state, authority=load_ca_without_key(restore.cluster))
-
-
-def _select_members(state: ClusterState, request: RestoreRequest) -> Cluster:
-    """The members of the restored cluster: lost hosts stay members, unless a majority is lost."""
-    if rules.has_split_brain_risk(state.observed) and not request.creates_cluster:
-        return state.cluster.with_only_hosts(state.facts)
-    return state.cluster
 
 
 def _define_timeline(

@@ -45,7 +45,7 @@ from tasks.machines.ssh.shell import FileWrite, open_shell
 from tasks.machines.timelines.host_timelines import get_data_dir_timeline
 from tasks.operations.restore.auth import find_auth_loss
 from tasks.operations.restore.contents import list_revoked_leases
-from tasks.operations.restore.hooks import pending_hook_names
+from tasks.operations.restore.hooks import list_due_hooks, pending_hook_names
 from tasks.operations.restore.model import Restore
 
 _PREVIOUS_DATA_TASK = "store-previous-data"
@@ -81,7 +81,8 @@ def add_unfinished_restore(evidence: Evidence) -> Evidence:
     state = evidence.state
     host_names = tuple(dict.fromkeys(directory.host for directory in list_unstored_data_dirs(state)))
     hook_names = tuple(pending_hook_names(state.facts, state.cluster))
-    return replace(evidence, pending_hooks=hook_names, hosts_with_unstored_data=host_names)
+    are_hooks_due = bool(list_due_hooks(state.facts, state.cluster, state.serving_members))
+    return replace(evidence, pending_hooks=hook_names, are_hooks_due=are_hooks_due, hosts_with_unstored_data=host_names)
 
 
 def _must_be_stored(restore: Restore, name: str) -> bool:

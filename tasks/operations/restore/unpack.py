@@ -13,7 +13,7 @@ from tasks.machines.plans.model import RunContext, fingerprint
 from tasks.machines.ssh.scripts import load_script, shell_assignments
 from tasks.machines.ssh.shell import Shell
 from tasks.machines.ssh.transfer import timeout_for_bytes
-from tasks.machines.ssh.upload import SimilarData, push_file
+from tasks.machines.ssh.upload import HeadStart, SimilarData, push_file
 from tasks.operations.restore.member_files import build_member_files
 from tasks.operations.restore.model import Restore, RestoredData
 from tasks.operations.restore.nearby_data import NearbyData
@@ -29,10 +29,12 @@ class PushSnapshot:
 
     Args:
         nearby: Where the host finds most of it; None if all of it is sent.
+        head_start: What it has got while the data was read; that is used instead.
     """
 
     data: RestoredData
     nearby: NearbyData | None = None
+    head_start: HeadStart | None = field(default=None, repr=False)
 
     def fingerprint(self) -> str:
         """See :class:`tasks.machines.plans.model.Action`."""
@@ -48,16 +50,18 @@ class PushSnapshot:
         what, owner_shell = f"preparing {host.paths.data_dir}", shell.as_owner_of(host.paths.data_dir)
         shell.run(base_data_dir_script(host, user), what=what)
         values = shell_assignments(base=host.paths.data_dir, needed=str(self.data.required_disk_bytes), file=file)
-        values += shell_assignments(new=self.data.data_dir(host))
+        values += shell_assignments(new=self.data.data_dir(host), early=self.head_start.path if self.head_start else "")
         if owner_shell.run(values + _CHECK_FREE_SPACE_SCRIPT, timeout=_SYNC_SECONDS, what=what).text == "unpacked":
             return
-        similar = None
-        if self.nearby and self.nearby.saves_time(host, self.data.file.digest.bytes):
+        similar: SimilarData | HeadStart | None = None
+        if self.head_start:
+            similar = self.head_start._replace(path=f"{file}.early")
+        elif self.nearby and self.nearby.saves_time(host, self.data.file.digest.bytes):
             similar = self.nearby.locate(host)
         _push_snapshot(owner_shell, self.data, similar)
 
 
-def _push_snapshot(shell: Shell, data: RestoredData, similar: SimilarData | None = None) -> None:
+def _push_snapshot(shell: Shell, data: RestoredData, similar: SimilarData | HeadStart | None = None) -> None:
     host = shell.host
     file = pushed_snapshot_path(host, data)
     push_file(
@@ -71,10 +75,11 @@ def pushed_snapshot_path(host: Host, data: RestoredData) -> str:
 
 
 # Prints "unpacked" if an earlier attempt has done that, perhaps after its connection broke. What earlier restores left
-# when they were interrupted is removed first: it is never used again.
+# when they were interrupted is removed first: it is never used again. This run's early copy is kept.
 _CHECK_FREE_SPACE_SCRIPT = """
 [ ! -d "${file%/*}" ] || flock "${file%/*}" true 2>/dev/null || :
 [ ! -d "$new" ] || { echo unpacked; exit 0; }
+[ ! -f "${early-}" ] || { mkdir -p -- "${file%/*}"; mv -f -T -- "$early" "$file.early"; }
 for old in "$base"/.[0-9]*.part; do
   [ "$old" = "${file%/*}" ] || rm -rf -- "$old"
 done

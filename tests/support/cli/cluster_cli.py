@@ -207,7 +207,7 @@ class ClusterCli:
         """Run the commands that check-cluster advises until it advises none, and return them.
 
         A command that is refused fails the test, and so does the same advice twice. Only a restore may ask which data
-        to take: that shows when it has read the data.
+        to take: that shows when it has read the data. And a bootstrap may end with what the other hosts still need.
         """
         commands_run: list[str] = []
         followed_advice = set[tuple[str, str]]()
@@ -224,7 +224,8 @@ class ClusterCli:
                 source := re.search(r"Choose the data to restore.*?(etcd-flows .*? --plan)", result.output)
             ):
                 result = self.run_printed_command(source[1])
-            assert result.code == 0, f"{commands_run}: {result.output}"
+            has_started_some = result.code == 3 and str(result.errors[0]["state"]).startswith("started: ")
+            assert result.code == 0 or has_started_some, f"{commands_run}: {result.output}"
         return commands_run
 
 

@@ -257,6 +257,7 @@ EXAMPLES: dict[str, Evidence | Callable[[pytest.MonkeyPatch], Evidence]] = {
     "majority-unreachable": observe("runs, off, off"),
     "host-unreachable": observe("runs, runs, off"),
     "member-unreachable": ask_client_ports("a0"),
+    "clients-stopped": observe("runs, runs, emptied", pending_hooks=("start the clients",), are_hooks_due=True),
     "learner-not-in-file": change_member_list("runs, runs, emptied", (*ENTRIES, replace(STRANGER, learner=True))),
     "member-not-listed": observe("runs, runs, removed"),
     "member-without-data": observe("runs, runs, damaged"),

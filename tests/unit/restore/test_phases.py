@@ -9,6 +9,7 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from flows.disaster_restore import plan_restore
+from tasks.base.config.cluster import RestoreHook, RestoreHooks
 from tasks.data.cluster.state import ClusterState, build_cluster_state
 from tasks.errors import CommandFailed
 from tasks.machines.hosts.facts import FileFact
@@ -19,8 +20,8 @@ from tasks.machines.install.host_steps import unstored_data_path
 from tasks.machines.plans.model import NoLock, Outcome, PhaseFailure, Plan, RunContext, Stage, Step
 from tasks.machines.timelines import rules
 from tasks.machines.timelines.record import Timeline, timeline_data_dir
-from tasks.operations.restore.hooks import RunHook
-from tasks.operations.restore.model import Restore
+from tasks.operations.restore.hooks import RunHook, list_waiting_hooks
+from tasks.operations.restore.model import Restore, choose_first_hosts
 from tasks.operations.restore.previous_data import list_unstored_data_dirs
 from tasks.operations.restore.unpack import UnpackSnapshot
 from tests.support.members.member_facts import (
@@ -39,9 +40,11 @@ pytestmark = pytest.mark.slow
 
 ALL = "etcd-01 etcd-02 etcd-03"
 STOP = "-- on failure: the run stops; no member was stopped"
+TAKE_ANOTHER = STOP.replace("the run", "another host gets the data first, if a copy has failed; otherwise the run")
 ROLL_BACK = "-- on failure: the members are started on their previous data"
 ROLL_BACK_SOME = "-- on failure: the members that have previous data are started on it"
 FINISH = "-- on failure: the restore continues without hosts that have stopped responding, if they are a minority"
+FINISH_WITH_FIRST = FINISH.replace("responding", "responding, or can't take the data")
 FAIL_LATER = "-- on failure: the run continues, and then fails; the previous data stays on the hosts"
 WARN = "-- on failure: the run continues with a warning"
 
@@ -83,23 +86,76 @@ def test_hosts_get_another_version_after_the_last_rollback_and_before_any_gets_t
     ]
 
 
-def test_the_newest_data_is_compared_with_the_member_that_ran_until_it_was_stopped() -> None:
-    restore = make_restore(make_state("emptied", "runs", "new"), named=False)
+def test_without_a_quorum_all_are_stopped_and_compared_but_a_majority_gets_the_data_first() -> None:
+    restore = make_restore(make_state("emptied", "runs", "new", hooks=True), named=False)
     assert outline_plan(plan_restore(restore)) == [
         f"install-etcd {ALL}",
-        f"copy-data {ALL} & trial-start",
-        STOP,
+        "copy-data etcd-01 etcd-02 & trial-start",
+        TAKE_ANOTHER,
+        "run-stop-hooks app",
         "stop-member etcd-01 etcd-02",
         "check-revision etcd-02",
         f"{ROLL_BACK_SOME}: etcd-02",
         "start-member etcd-01",
         "start-member etcd-02",
+        "verify-data etcd-01 etcd-02",
+        "run-start-hooks app",
+        "copy-data etcd-03",
         "start-member etcd-03",
-        f"verify-data {ALL}",
-        FINISH,
+        "verify-data etcd-01 etcd-03",
+        FINISH_WITH_FIRST,
         "back-up",
         WARN,
     ]
+
+
+@pytest.mark.parametrize(
+    ("conditions", "holder", "failed", "expected"),
+    [
+        (("runs", "runs", "runs"), "etcd-03", (), ALL),
+        (("emptied", "emptied", "runs"), "", (), "etcd-01 etcd-02"),
+        (("emptied", "emptied", "runs"), "etcd-03", (), "etcd-01 etcd-03"),
+        (("emptied", "emptied", "runs"), "etcd-03", ("etcd-01",), "etcd-02 etcd-03"),
+        (("emptied", "emptied", "runs"), "etcd-03", ("etcd-03",), "etcd-01 etcd-02"),
+        (("off", "emptied", "stopped"), "etcd-03", (), "etcd-02 etcd-03"),
+        (("emptied", "emptied", "emptied", "stopped", "runs"), "etcd-05", (), "etcd-01 etcd-02 etcd-05"),
+    ],
+)
+def test_clients_wait_for_a_majority_that_includes_the_host_with_the_data(
+    conditions: tuple[Condition, ...], holder: str, failed: tuple[str, ...], expected: str
+) -> None:
+    hosts = choose_first_hosts(make_state(*conditions), len(conditions) // 2 + 1, holder, failed)
+    assert " ".join(host.name for host in hosts) == expected
+
+
+@pytest.mark.parametrize(
+    ("machines", "expected"),
+    [
+        ("app etcd-01", ""),
+        ("app etcd-03 etcd-01", "1 2"),
+        ("address-of-etcd-03 app", "0 1"),
+        ("node:etcd-01 node:etcd-03 app node:etcd-01 node:etcd-03", "1 4"),
+        ("node:etcd-01 node:etcd-03 etcd-03 node:etcd-01 node:etcd-03", "1 2 3 4"),
+    ],
+)
+def test_a_hook_waits_for_the_member_of_its_host_and_for_the_operators_hooks_before_it(
+    machines: str, expected: str
+) -> None:
+    cluster = make_state("emptied", "emptied", "runs").cluster
+    later_host = cluster.host("etcd-03")
+    hooks = [
+        RestoreHook(
+            str(number),
+            replace(later_host, name=machine.removeprefix("node:").replace("address-of-etcd-03", later_host.address)),
+            "true",
+            1.0,
+            is_built_in=machine.startswith("node:"),
+        )
+        for number, machine in enumerate(machines.split())
+    ]
+    assert (
+        list_waiting_hooks(replace(cluster, restore=RestoreHooks((), tuple(hooks))), [later_host]) == expected.split()
+    )
 
 
 def test_a_lost_host_is_in_no_phase() -> None:
@@ -213,7 +269,8 @@ def assert_the_previous_data_stays_current_before_the_commit_stage(plan: Plan, s
             assert step.action.state.timeline == state.member(step.host).runs
     assert is_switch(plan.stages[commit].phases[0].steps[0])
     recoveries = [line for line in outline_plan(Plan("", "", plan.stages[commit:])) if line.startswith("--")]
-    assert recoveries in ([FINISH, WARN], [FINISH, FAIL_LATER, WARN])
+    assert recoveries[0] in (FINISH, FINISH_WITH_FIRST)
+    assert recoveries[1:] in ([WARN], [FAIL_LATER, WARN])
 
 
 def assert_members_start_one_per_phase(plan: Plan, state: ClusterState) -> None:
@@ -232,7 +289,9 @@ def assert_the_trial_start_ends_before_any_hook_or_hold(plan: Plan) -> None:
 def prescribed_steps(restore: Restore) -> list[tuple[str, str]]:
     """What the rules prescribe, without the holds of hosts that have no state file: those can't start etcd anyway."""
     state, source = restore.state, (restore.data.source.timeline, restore.data.source.revision)
-    attempt = rules.RestoreAttempt(RESTORED_TIMELINE, source, named=restore.request.choice.is_explicit, free=True)
+    attempt = rules.RestoreAttempt(
+        RESTORED_TIMELINE, source, restore.request.choice.is_explicit, True, state.quorum is None
+    )
     all_members = not rules.has_split_brain_risk(state.observed)
     start = rules.state_at_restore_start(state.observed._replace(store=(source,)), attempt, all_members=all_members)
     steps, _ = rules.sequence(start, lambda view: rules.next_restore_step(view, attempt))

@@ -96,6 +96,6 @@ def test_a_failed_hook_is_reported_with_the_command_that_runs_it_again() -> None
 def test_a_host_that_has_missed_the_restore_is_reported_with_the_command_that_advises() -> None:
     report = make_report(missing=["etcd-03"])
     text = format_plain(report.render())
-    assert "etcd-03 stopped responding, and lacks the restored data" in text
+    assert "etcd-03 has failed, and lacks the restored data" in text
     assert "etcd-flows check-cluster prod-a" in text
     assert report.exit_code == 1

@@ -21,7 +21,8 @@ from tests.support.restore.restores import make_restore, make_state
 from tests.support.restore.sources import make_database
 
 SURVIVOR = "etcd-03"
-OWN_DISK, FROM_SURVIVOR = "from its own disk", f"directly from {SURVIVOR} if the link to this machine is slow"
+OWN_DISK, FROM_SURVIVOR = "from its own disk", f"directly from {SURVIVOR} if that is faster"
+FROM_RESTORED = "directly from etcd-01 if that is faster"
 
 
 def make_survivor_restore(survivor: str) -> Restore:
@@ -45,14 +46,14 @@ def make_survivor_restore(survivor: str) -> Restore:
 @pytest.mark.parametrize(
     ("survivor", "origins"),
     [
-        ("running", [FROM_SURVIVOR, FROM_SURVIVOR, OWN_DISK]),
-        ("stopped", [None, None, OWN_DISK]),
-        ("deleted", [FROM_SURVIVOR, FROM_SURVIVOR, FROM_SURVIVOR]),
+        ("running", [FROM_SURVIVOR, FROM_RESTORED, OWN_DISK]),
+        ("stopped", [None, FROM_RESTORED, OWN_DISK]),
+        ("deleted", [FROM_SURVIVOR, FROM_RESTORED, FROM_SURVIVOR]),
     ],
 )
 def test_hosts_get_the_data_from_the_survivor_where_they_can(survivor: str, origins: list[str | None]) -> None:
     restore = make_survivor_restore(survivor)
-    found = [find_nearby_data(restore.state, restore.data, host) for host in restore.cluster.hosts]
+    found = [find_nearby_data(restore, host) for host in restore.cluster.hosts]
     assert [nearby and nearby.origin for nearby in found] == origins
 
 

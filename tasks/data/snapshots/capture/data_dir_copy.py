@@ -9,6 +9,7 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
+from tasks.base.local.incoming_database import IncomingDatabase, announce_database
 from tasks.base.messages import NO_CLUSTER, Command, Message
 from tasks.base.next_steps import run_step
 from tasks.base.output.progress import ProgressMeter
@@ -95,6 +96,8 @@ def _copy_file(listing: DataDirListing, path: str, target: Path, shell: Shell | 
     else:
         size = next(file.bytes for file in listing.files if file.path == path)
         with target_path.open("wb") as output, ProgressMeter(f"copying {path}", host=listing.host) as meter:
+            if path == listing.database_path:
+                announce_database(IncomingDatabase(target_path, size, listing.host, source))
             for piece in pull_file(shell, source, verify=False, pack=True):
                 output.write(piece)
                 meter.update(output.tell(), size)

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Literal
 
 from tasks.base.config.cluster import Cluster
+from tasks.base.local.incoming_database import IncomingDatabase, announce_database
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.progress import ProgressMeter, emit
 from tasks.base.output.units import format_size
@@ -103,8 +104,11 @@ class SnapshotCapture:
         if not digest.trailer_matches:
             raise incomplete_snapshot_error(digest)
 
-    def save(self, path: Path) -> DatabaseDigest:
+    def save(self, path: Path, member: str = "") -> DatabaseDigest:
         """Write it to a file in a private directory, and return the digest of that.
+
+        Args:
+            member: Name of the member that it is from.
 
         Raises:
             SnapshotError: See :meth:`read_verified`; or the file could not be written.
@@ -112,6 +116,7 @@ class SnapshotCapture:
         hasher = SnapshotHasher()
         try:
             with path.open("wb") as file, ProgressMeter("reading the snapshot") as meter:
+                announce_database(IncomingDatabase(path, self.expected_bytes, member))
                 for piece in self._read_into(hasher):
                     file.write(piece)
                     meter.update(file.tell(), self.expected_bytes)

@@ -111,7 +111,7 @@ class Database:
         address, started_at = find_reachable_members(cluster).best_address, datetime.now(UTC)
         try:
             with open_snapshot_capture(cluster, address) as capture:
-                digest, facts = capture.save(path), capture.facts()
+                digest, facts = capture.save(path, address.name), capture.facts()
         except HostError as error:  # as when a snapshot is stored
             raise SnapshotError.from_cause(error, state="the member was only read") from error
         name, taken_at = CopyId(address.name), started_at.timestamp()

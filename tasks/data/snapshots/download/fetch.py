@@ -20,6 +20,7 @@ from tasks.base.config.recovery_target import RecoveryTarget
 from tasks.base.copy_id import CopyId
 from tasks.base.local.durable import rename_durably, write_back_early
 from tasks.base.local.file_locks import try_lock
+from tasks.base.local.incoming_database import IncomingDatabase, announce_database
 from tasks.base.local.output_files import check_name_unused
 from tasks.base.local.scratch import check_local_disk_space
 from tasks.base.messages import Message, Options, offer
@@ -116,6 +117,7 @@ def download_snapshot(
             with _translate_disk_errors(destination):
                 file.seek(0)
                 file.truncate()
+            announce_database(IncomingDatabase(partial, manifest.db_bytes))
             write = _make_writer(file, is_durable=is_durable)
             return _decode_and_write(manifest, store, keys, write, stream, hashed=not entry.recovery_target)
 
