@@ -1,5 +1,6 @@
 """Two of three members have lost their data: ``disaster-restore``, and ``etcd --force-new-cluster`` by hand, in turns.
 
+The measure for the first write of a client is the way by hand until three voters run (docs/design.md#no-member-alone).
 Each case can run alone, as with ``make bench ONLY='lost_quorum and small and restarted'``.
 """
 
@@ -82,9 +83,13 @@ def test_restore_from_one_member_is_compared_with_the_way_by_hand(
 
     link = f", behind {ROUND_TRIP_MS} ms and {MBIT_PER_SECOND} Mbit/s" if site.is_remote else ""
     setup = f"One of three members still has its {benchmark.database_mib} MiB{link}"
-    for field, subject in (("writable", "until clients write"), ("all_voters", "until three voters run")):
-        product_runs = {ETCD_FLOWS: [getattr(run, field) for run in times]}
-        manual_runs = {BY_HAND: [getattr(run, field) for run in manual_times]}
-        title = f"Lost quorum, {site.title}, {survivor} survivor: {subject}"
-        publish_figure(Figure(title, setup, product_runs, alternatives=manual_runs))
+    product_runs = {
+        f"{ETCD_FLOWS}, until clients write": [run.writable for run in times],
+        "the same, until all three members run": [run.all_voters for run in times],
+    }
+    manual_runs = {
+        f"{BY_HAND}, until three voters run": [run.all_voters for run in manual_times],
+        "the same, until the one member accepts writes": [run.writable for run in manual_times],
+    }
+    publish_figure(Figure(f"Lost quorum, {site.title}, {survivor} survivor", setup, product_runs, {}, manual_runs))
     print(*format_step_timings(logs), sep="\n")

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from statistics import median
+from typing import NamedTuple
 
 import pytest
 
@@ -119,24 +120,38 @@ STORED_PARALLEL = "decompress it, then scp and etcdutl on all hosts in parallel"
 RESTART = "only restart one member"
 
 
-@pytest.mark.parametrize("kind", DATA_KINDS)
-def test_restore_time_is_compared_with_the_manual_runbook(
-    lab: Lab, make_product: MakeProduct, tmp_path: Path, kind: str
-) -> None:
-    tools = releases.ensure_binaries(releases.VERSIONS[0])
-    file, make_value = tmp_path / "snap.db", DATA_KINDS[kind]
+class PreparedCluster(NamedTuple):
+    """A cluster, and a snapshot for it with this many keys, of one of the ``DATA_KINDS``."""
+
+    product: ClusterCli
+    manual_restore: ManualRestore
+    keys: int
+    kind: str
+
+    def start_benchmark(self, directory: Path, *, is_down: bool) -> RestoreBenchmark:
+        """Return a benchmark without any runs."""
+        return RestoreBenchmark(self.product, self.manual_restore.hosts, directory, self.keys, is_down)
+
+
+@pytest.fixture(scope="module", params=DATA_KINDS)
+def prepared(request: pytest.FixtureRequest, lab: Lab, make_product: MakeProduct) -> PreparedCluster:
+    product, tools = make_product(), releases.ensure_binaries(releases.VERSIONS[0])
+    file, make_value = product.directory / "snap.db", DATA_KINDS[request.param]
     keys = create_snapshot(map(make_value, range((MIB << 20) // len(make_value(0)))), tools, file)
-    product, hosts = make_product(), lab.boot_fresh_hosts(3 if MEASURING else 1, IMAGES)
+    hosts = lab.boot_fresh_hosts(3 if MEASURING else 1, IMAGES)
     product.write_cluster_file(hosts)
     product.bootstrap()
-    manual_restore = ManualRestore(lab, hosts, file)
-    _compare_while_serving(RestoreBenchmark(product, hosts, tmp_path, keys, is_down=False), manual_restore, kind)
-    _compare_while_down(RestoreBenchmark(product, hosts, tmp_path, keys, is_down=True), manual_restore, kind)
+    return PreparedCluster(product, ManualRestore(lab, hosts, file), keys, request.param)
 
 
-def _compare_while_serving(benchmark: RestoreBenchmark, manual_restore: ManualRestore, kind: str) -> None:
-    """All start from a file. Afterwards the cluster file has a store."""
-    product, hosts, file = benchmark.product, benchmark.hosts, manual_restore.file
+def test_restore_of_a_serving_cluster_is_compared_with_the_runbook(prepared: PreparedCluster, tmp_path: Path) -> None:
+    """All start from a file."""
+    product, manual_restore, _, kind = prepared
+    benchmark, hosts, file = (
+        prepared.start_benchmark(tmp_path, is_down=False),
+        manual_restore.hosts,
+        manual_restore.file,
+    )
     if MEASURING:
         benchmark.measure("a gigabyte to lose, for the first one too", manual_restore.run_in_parallel)
     for _ in range(RUNS):
@@ -164,9 +179,17 @@ def _compare_while_serving(benchmark: RestoreBenchmark, manual_restore: ManualRe
     benchmark.print_details()
 
 
-def _compare_while_down(benchmark: RestoreBenchmark, manual_restore: ManualRestore, kind: str) -> None:
-    """Both start from the backup that the last restore has taken."""
-    stored_file = max(benchmark.product.store_dir.glob("*/data/*/snapshot.db*"))
+def test_restore_while_down_is_compared_with_the_runbook(prepared: PreparedCluster, tmp_path: Path) -> None:
+    """Both start from the cluster's backup."""
+    product, manual_restore, _, kind = prepared
+    benchmark = prepared.start_benchmark(tmp_path, is_down=True)
+    product.write_cluster_file(benchmark.hosts, snapshots=product.snapshot_settings)
+    if not any(product.store_dir.glob("*/data/*")):  # otherwise, the last restore has taken it
+        manual_restore.run_in_parallel()
+        for host in benchmark.hosts:
+            host.exec(REMOVE_OLD_DATA)
+        product.run_ok("snapshot-backup", "--accept", "current-data")
+    stored_file = max(product.store_dir.glob("*/data/*/snapshot.db*"))
     for _ in range(RUNS):
         benchmark.measure(STORED_PARALLEL, partial(manual_restore.run_from_store, stored_file))
         benchmark.measure_ours(STORED, "--snapshot", stored_file.parent.name)
