@@ -2,11 +2,12 @@
 
 import hashlib
 import threading
-import zlib
 from collections.abc import Iterator, Sequence
 from functools import lru_cache, partial
 from itertools import groupby
 from pathlib import Path
+
+lazy import google_crc32c
 
 from tasks.machines.ssh.compression import CHUNK_BYTES
 
@@ -58,7 +59,7 @@ def find_differing_ranges(size: int, checksums: Sequence[str], host_checksums: S
 
 
 def find_changed_ranges(path: Path, sha256: str, checksums: Sequence[int]) -> list[range]:
-    """Return the offsets at which a file has grown or changed since its first chunks had these CRC-32 values.
+    """Return the offsets at which a file has grown or changed since its first chunks had these CRC-32C values.
 
     Args:
         sha256: That of the whole file; it is read only once, however many hosts get it.
@@ -78,4 +79,4 @@ def find_changed_ranges(path: Path, sha256: str, checksums: Sequence[int]) -> li
 @lru_cache(maxsize=1)
 def _compute_chunk_checksums(path: Path, _sha256: str) -> tuple[int, ...]:
     with path.open("rb") as file:
-        return tuple(map(zlib.crc32, iter(partial(file.read, CHUNK_BYTES), b"")))
+        return tuple(map(google_crc32c.value, iter(partial(file.read, CHUNK_BYTES), b"")))

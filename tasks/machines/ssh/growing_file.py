@@ -2,9 +2,10 @@
 
 import os
 import threading
-import zlib
 from collections.abc import Iterator
 from pathlib import Path
+
+lazy import google_crc32c
 
 from tasks.machines.ssh.compression import (
     CHUNK_BYTES,
@@ -29,7 +30,7 @@ class GrowingFile:
         size: The size that it will have, approximately. Its last, incomplete chunk is not sent.
 
     Attributes:
-        checksums: The CRC-32 of each chunk, as it was first written.
+        checksums: The CRC-32C of each chunk, as it was first written.
     """
 
     def __init__(self, path: Path, size: int) -> None:
@@ -46,7 +47,7 @@ class GrowingFile:
             if os.fstat(self._file.fileno()).st_size < offset + CHUNK_BYTES:
                 self._stopped.wait(_POLL_SECONDS)
             else:
-                self.checksums.append(zlib.crc32(os.pread(self._file.fileno(), CHUNK_BYTES, offset)))
+                self.checksums.append(google_crc32c.value(os.pread(self._file.fileno(), CHUNK_BYTES, offset)))
 
     def send(self, shell: Shell, remote: str) -> Iterator[int]:
         """Write it to a file on a host as it grows; yields how many chunks are there after each command.

@@ -63,7 +63,7 @@ class HeadStart(NamedTuple):
 
     Args:
         path: Where it is; that must be on the file system of the destination.
-        checksums: The CRC-32 that each of these chunks had here, when it was first written.
+        checksums: The CRC-32C that each of these chunks had here, when it was first written.
     """
 
     path: str
