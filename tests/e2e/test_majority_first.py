@@ -23,8 +23,8 @@ from tests.support.restore.scenario import (
 
 RESTORE = ("disaster-restore", "--confirm", "prod-a")
 EARLY = "it gets the data while that is read"
-#: Each hook records how many members it finds. The second one is on the host that gets the data last.
-COUNT_MEMBERS = "etcdctl put hooked 1; etcdctl del hooked; etcdctl member list | grep -c ', started' >>/root/started"
+#: Each hook records how many members have published their URL. The second is on the host that gets the data last.
+COUNT_MEMBERS = "etcdctl put hooked 1; etcdctl del hooked; etcdctl member list | grep -c :2379 >>/root/started"
 HOOKS = [{"name": f"count-{name}", "machine": name, "command": COUNT_MEMBERS} for name in ("etcd-01", "etcd-02")]
 RESTORE_HOOKS = {
     "before_stop": [{"name": "stop", "machine": "etcd-03", "command": "true"}],
