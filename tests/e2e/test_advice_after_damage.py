@@ -71,7 +71,8 @@ def test_data_that_two_interrupted_restores_have_left_is_restored(trio: RunningC
         assert product.run(*restore, program=(*KILLED_CLI, point)).code < 0
     headline = product.run("check-cluster").json["headline"]
     assert headline.startswith("QUORUM LOST: A restore was interrupted"), headline
-    assert follow_advice(trio) == ["disaster-restore"]
+    # The second restore has prepared only a majority, so the last member can still be started for the first one.
+    assert follow_advice(trio) == ["bootstrap-cluster", "disaster-restore"]
     assert etcdctl(trio.hosts[0], "get kept --print-value-only") == "before-the-restores\n"
 
 
