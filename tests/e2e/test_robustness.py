@@ -39,6 +39,8 @@ def site(make_product: MakeProduct) -> Site:
         pytest.param("kill 1; replace 1; damage-database 1 2 3", marks=pytest.mark.extended),
         # Only hashes show that databases without a log have other writes than the backup; etcd keeps changing them.
         pytest.param("backup; reset 1 2 3; damage-log 1 2 3", marks=pytest.mark.extended),
+        # The only running member is damaged, so that the backup and the others' directories seem to be what differs.
+        pytest.param("compactions; change-value 2; take-port 1 3", marks=pytest.mark.extended),
         # A restore is offered while a host is off.
         pytest.param("restore-by-hand 1; power-off 2", marks=pytest.mark.extended),
         # A member has to join while the member list has an old address of another one.

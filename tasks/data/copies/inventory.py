@@ -146,6 +146,8 @@ def explain_head(head: DataCopy, others: Sequence[DataCopy], given_up: Sequence[
         reasons.append(f"the newest data of the etcd cluster {head.cluster_id}, while there is data of another one")
     elif any(other.revision > head.revision for other in others):
         reasons.append("the newest data that was not seen to differ from the cluster's")
+    elif any(other.revision == head.revision and other.difference for other in others):
+        reasons.append("it differs from another copy at the same revision")
     elif any(other.revision > head.revision for other in given_up):
         reasons.append("the newest data that was not given up")
     else:

@@ -114,7 +114,8 @@ def compare_named_source(
     survey.warn_about_recording_errors()
     inventory, stored = survey.take_inventory(), survey.stored
     readers = members.create_hash_readers()
-    compared = list[DataCopy]()
+    directories = [copy for copy in inventory.undecided if copy.kind == "directory" and not copy.is_left_behind]
+    compared, backups = list[DataCopy](), list[ServedBackup]()
     with open_source_comparer(state, source, database, stored) as comparer:
         if source.copy_id in readers and source_dir is None:
             comparer = replace(comparer, read_hash=readers[source.copy_id])
@@ -129,7 +130,17 @@ def compare_named_source(
                 compared.append(replace(add_common_revision(copy, own_common, newest.name), equal_group=equal_group))
         other_heads = [head for head in inventory.heads if not _is_on_member(head, members)]
         compared += comparer.compare_heads([*other_heads, *inventory.outvoted], inventory, stored)
-    directories = [copy for copy in inventory.undecided if copy.kind == "directory" and not copy.is_left_behind]
+        for backup in inventory.newest_backups:
+            holders = [
+                copy.host
+                for copy in members.copies.values()
+                if has_backup_data(inventory.get(copy.name), readers[copy.name], backup)
+            ]
+            # Only the source's directory was read. Its hash may show that another member is the one that differs.
+            for copy in (copy for copy in directories if source_dir and copy.name == source.copy_id):
+                if contains(copy, backup, Purpose.PASS_OVER) or has_backup_data(copy, comparer.read_hash, backup):
+                    holders.append(copy.host)
+            backups.append(ServedBackup(backup.name, backup.revision, frozenset(holders)))
     unread = [UnreadCopy(copy.name, "not-read") for copy in directories if copy.name != source.copy_id]
     for copy in directories:
         if source_dir and copy.name == source.copy_id:
@@ -138,15 +149,6 @@ def compare_named_source(
     damaged = [copy for copy in compared if _is_damaged_snapshot(state.cluster, catalogs, source, copy)]
     unread += [UnreadCopy(copy.name, "damaged") for copy in damaged]
     compared = [copy for copy in compared if copy not in damaged]
-    backups = []
-    for backup in inventory.newest_backups:
-        holders = [
-            copy.host
-            for copy in members.copies.values()
-            if has_backup_data(inventory.get(copy.name), readers[copy.name], backup)
-        ]
-        holders += [copy.host for copy in directories if copy.revision and contains(copy, backup, Purpose.PASS_OVER)]
-        backups.append(ServedBackup(backup.name, backup.revision, frozenset(holders)))
     return _build_loss(state, compared, sorted(unread, key=lambda copy: copy.name), backups)
 
 

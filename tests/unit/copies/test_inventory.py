@@ -457,3 +457,8 @@ def test_a_revision_is_called_the_highest_only_among_all_that_are_offered(
 ) -> None:
     inventory = build_inventory([stored_copy("a", 3, 1), stored_copy("b", outvoted_revision, 2, **OUTVOTED)], [], NOW)
     assert ("highest revision" in explain_candidate(inventory.get("a"), inventory)) == is_highest
+
+
+def test_a_revision_that_a_differing_copy_has_too_is_not_called_the_highest() -> None:
+    inventory = build_inventory([stored_copy("a", 3, 1), stored_copy("b", 3, 2, **OUTVOTED)], [], NOW)
+    assert explain_candidate(inventory.get("a"), inventory).endswith("differs from another copy at the same revision")
