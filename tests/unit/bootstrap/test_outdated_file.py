@@ -196,7 +196,7 @@ def test_a_flow_that_inspects_no_host_is_refused_before_its_first_change(
         apply_plan(cluster, plan, cluster_lock(cluster, "any"), lambda _: plan)
 
     with pytest.raises(Refused, match="the cluster file is outdated"):
-        DirectFlow(DestroyCluster, forget_to_inspect)("prod-a", DestroyCluster(**NO_OPTIONS | {"confirm": "prod-a"}))
+        DirectFlow(DestroyCluster, forget_to_inspect)("prod-a", DestroyCluster(**CONFIRMED))
 
 
 @pytest.mark.parametrize("flow", FLOWS_THAT_ACCEPT)
