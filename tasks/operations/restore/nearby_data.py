@@ -2,8 +2,7 @@
 
 If a member's data is restored, the file for the hosts is that member's database, or differs from it in a few pages. So
 its own host starts from its disk, the others may start from a snapshot that they request from it, and the worker sends
-only the blocks that differ. Hosts that come after the majority may start from a snapshot of a restored member. That
-merely saves time: whatever a host fails to get in this way, it gets from the worker.
+only the blocks that differ. That merely saves time: whatever a host fails to get in this way, it gets from the worker.
 """
 
 from dataclasses import dataclass, replace
@@ -64,8 +63,6 @@ NearbyData = OwnDatabase | RunningMember
 def find_nearby_data(restore: Restore, host: Host) -> NearbyData | None:
     """Return where a host finds nearly the file that it is to get; None if only the worker has it. Pure."""
     state, data = restore.state, restore.data
-    if host in restore.later_hosts:  # the previous members are stopped by then
-        return RunningMember(restore.first_hosts[0])
     listing, name = data.source.original.listing, data.source.original.host
     if name not in state.facts or data.compacted:
         return None
@@ -75,4 +72,6 @@ def find_nearby_data(restore: Restore, host: Host) -> NearbyData | None:
     facts = state.facts[name]
     if name == host.name and facts.data_dir.is_open:
         return OwnDatabase(f"{facts.data_dir.path}/{MEMBER_DB_PATH}")
+    if host in restore.later_hosts:  # that member is stopped by then, and a restored one has changed most blocks
+        return None
     return RunningMember(with_running_settings(state.cluster.host(name), facts))

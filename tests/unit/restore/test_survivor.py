@@ -22,7 +22,6 @@ from tests.support.restore.sources import make_database
 
 SURVIVOR = "etcd-03"
 OWN_DISK, FROM_SURVIVOR = "from its own disk", f"directly from {SURVIVOR} if that is faster"
-FROM_RESTORED = "directly from etcd-01 if that is faster"
 
 
 def make_survivor_restore(survivor: str) -> Restore:
@@ -46,9 +45,9 @@ def make_survivor_restore(survivor: str) -> Restore:
 @pytest.mark.parametrize(
     ("survivor", "origins"),
     [
-        ("running", [FROM_SURVIVOR, FROM_RESTORED, OWN_DISK]),
-        ("stopped", [None, FROM_RESTORED, OWN_DISK]),
-        ("deleted", [FROM_SURVIVOR, FROM_RESTORED, FROM_SURVIVOR]),
+        ("running", [FROM_SURVIVOR, None, OWN_DISK]),
+        ("stopped", [None, None, OWN_DISK]),
+        ("deleted", [FROM_SURVIVOR, None, FROM_SURVIVOR]),
     ],
 )
 def test_hosts_get_the_data_from_the_survivor_where_they_can(survivor: str, origins: list[str | None]) -> None:
