@@ -180,7 +180,7 @@ def test_restore_of_a_serving_cluster_is_compared_with_the_runbook(prepared: Pre
 
 
 def test_restore_while_down_is_compared_with_the_runbook(prepared: PreparedCluster, tmp_path: Path) -> None:
-    """Both start from the cluster's backup."""
+    """Both start from the newest backup. For an older one, the plan would also read the newer one that it gives up."""
     product, manual_restore, _, kind = prepared
     benchmark = prepared.start_benchmark(tmp_path, is_down=True)
     product.write_cluster_file(benchmark.hosts, snapshots=product.snapshot_settings)
@@ -189,8 +189,8 @@ def test_restore_while_down_is_compared_with_the_runbook(prepared: PreparedClust
         for host in benchmark.hosts:
             host.exec(REMOVE_OLD_DATA)
         product.run_ok("snapshot-backup", "--accept", "current-data")
-    stored_file = max(product.store_dir.glob("*/data/*/snapshot.db*"))
     for _ in range(RUNS):
+        stored_file = max(product.store_dir.glob("*/data/*/snapshot.db*"))
         benchmark.measure(STORED_PARALLEL, partial(manual_restore.run_from_store, stored_file))
         benchmark.measure_ours(STORED, "--snapshot", stored_file.parent.name)
     title = f"Restore of {kind} data: time without service, if the old cluster is down"
