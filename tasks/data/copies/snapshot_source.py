@@ -1,6 +1,6 @@
 """The snapshot of a restore: finding it in the cluster's stores, or reading it from a file.
 
-It is verified on the worker before any host is changed.
+It is verified on the worker before any host can use it.
 """
 
 import os
