@@ -118,5 +118,6 @@ def test_commands_need_few_requests_however_many_snapshots_there_are(
         ],
     )
     for (command, count), result in results.items():
-        reading_again = MAX_REQUESTS + RECORDS_PER_SNAPSHOT * count if command == REMOVING_BACKUP else 0
+        # Retention also lists the bucket again, which takes a request for each 1,000 objects.
+        reading_again = 2 * MAX_REQUESTS + RECORDS_PER_SNAPSHOT * count if command == REMOVING_BACKUP else 0
         assert 0 < result.requests <= MAX_REQUESTS + reading_again, (command, count)
