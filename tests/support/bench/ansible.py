@@ -43,6 +43,7 @@ class Ansible:
         """Write the inventory."""
         entries = {host.name: {"ansible_host": host.address} for host in hosts}
         login = {"ansible_user": "root", "ansible_ssh_private_key_file": str(self.lab.client_key)}
+        login["ansible_ssh_common_args"] = "-o UserKnownHostsFile=/dev/null"  # ssh ignores $HOME
         inventory = {"etcd": {"hosts": entries, "vars": login}}
         (self.home / "inventory.json").write_text(json.dumps(inventory))
 
