@@ -11,12 +11,7 @@ from collections.abc import Collection, Mapping
 from contextlib import nullcontext
 from dataclasses import replace
 
-from flows.bootstrap_control_plane import bootstrap_control_plane
-from flows.bootstrap_from_snapshot import bootstrap_from_snapshot, build_snapshot_request
 from flows.declarations.clusters import BootstrapCluster
-from flows.reports.bootstrap import BootstrapReport, report_bootstrap, report_bootstrap_plan
-from flows.reports.restore import RestoreReport
-from flows.runtime.apply import apply_plan
 from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
 from flows.runtime.outdated_file import (
@@ -48,10 +43,15 @@ from tasks.operations.control_plane.prepare import check_endpoint_can_be_set, is
 from tasks.operations.control_plane.record import find_unfinished_nodes
 from tasks.operations.restore.hooks import pending_hook_names, plan_due_hooks, plan_post_verification_hooks
 from tasks.operations.restore.previous_data import plan_rest_of_interrupted_restore
-from tasks.operations.restore.repetition import is_created_from_snapshot
 from tasks.operations.shared_steps.first_timeline import ClusterIdentity
 from tasks.operations.shared_steps.start import start_members, wait_for_members
 from tasks.operations.shared_steps.users import NO_USER_CHANGES, UserPlan, inspect_users, plan_user_changes
+lazy from flows.bootstrap_control_plane import bootstrap_control_plane
+lazy from flows.bootstrap_from_snapshot import bootstrap_from_snapshot, build_snapshot_request
+lazy from flows.reports.bootstrap import BootstrapReport, report_bootstrap, report_bootstrap_plan
+lazy from flows.reports.restore import RestoreReport
+lazy from flows.runtime.apply import apply_plan
+lazy from tasks.operations.restore.repetition import is_created_from_snapshot
 
 FLOW = BootstrapCluster.flow.name
 

@@ -19,7 +19,6 @@ from flows.reports.restore import (
     report_restore,
     report_restore_plan,
 )
-from flows.runtime.apply import apply_plan
 from flows.runtime.approval import confirm_or_ask_for_approval, name_requesters
 from flows.runtime.approval_model import ApprovalRequest
 from flows.runtime.cluster_flow import cluster_flow
@@ -55,6 +54,7 @@ from tasks.operations.restore.recovery import (
 )
 from tasks.operations.restore.repetition import check_data_unchanged, check_repeated_id, find_completed_restore
 from tasks.operations.restore.summary import summarize_restore
+lazy from flows.runtime.apply import apply_plan
 
 FLOW = DisasterRestore.flow.name
 

@@ -12,8 +12,6 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 from flows.declarations.clusters import AddMember, ReplaceMember
-from flows.reports.members import JoinReport
-from flows.runtime.apply import apply_plan
 from flows.runtime.approval import name_requesters
 from flows.runtime.outdated_file import keep_current_settings, record_file_on_hosts
 from flows.runtime.repair import authorize_replacement, record_if_replaced
@@ -45,8 +43,10 @@ from tasks.operations.membership.join import (
     prepare_join,
     run_join_preflight,
 )
-from tasks.operations.monitoring.targets import update_targets_and_read_members
 from tasks.operations.shared_steps.first_timeline import ClusterIdentity
+lazy from flows.reports.members import JoinReport
+lazy from flows.runtime.apply import apply_plan
+lazy from tasks.operations.monitoring.targets import update_targets_and_read_members
 
 
 def join_member(cluster: Cluster, options: AddMember | ReplaceMember) -> JoinReport:

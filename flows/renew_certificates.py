@@ -11,8 +11,6 @@ from datetime import UTC, datetime
 from functools import partial
 
 from flows.declarations.clusters import RenewCertificates
-from flows.reports.common import PlanModel, PlannedReport
-from flows.runtime.apply import apply_plan
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.base.config.cluster import Cluster
 from tasks.data.cluster.authority import recover_ca
@@ -32,9 +30,11 @@ from tasks.operations.certificates.renewal import (
     has_expired_certificates,
     publish_certificate_metrics,
 )
-from tasks.operations.monitoring.lock import lock_monitoring_host
-from tasks.operations.monitoring.renewal import inspect_and_plan_prometheus_renewal, plan_prometheus_renewal
 from tasks.operations.shared_steps.rolling import plan_certificate_rollout, select_hosts_with_certificates
+lazy from flows.reports.common import PlanModel, PlannedReport
+lazy from flows.runtime.apply import apply_plan
+lazy from tasks.operations.monitoring.lock import lock_monitoring_host
+lazy from tasks.operations.monitoring.renewal import inspect_and_plan_prometheus_renewal, plan_prometheus_renewal
 
 FLOW = RenewCertificates.flow.name
 #: With ``--all``, a certificate is renewed even if its whole lifetime is left.

@@ -1,6 +1,7 @@
 """Importing many modules at once, which is most of the time of a short command."""
 
 import gc
+import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -9,8 +10,11 @@ from typing import cast
 
 
 def skip_unused_imports() -> None:
-    """Httpx imports its own command line, with rich and pygments, unless that import fails."""
+    """Keep libraries from loading what no command uses."""
+    # Httpx imports its own command line, with rich and pygments, unless that import fails.
     sys.modules.setdefault("httpx._main", cast("ModuleType", None))
+    # Pydantic looks for plugins in the metadata of every installed package.
+    os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "__all__")
 
 
 @contextmanager

@@ -10,9 +10,9 @@ from tasks.health.checks.certificates import get_expiry_limits
 from tasks.health.model import Check
 from tasks.health.observe import Observation, everything, fact
 from tasks.machines.parallel import run_on_hosts
-from tasks.operations.monitoring.files import monitoring_host
-from tasks.operations.monitoring.tasks import read_prometheus_cert_expiry, read_scrape_targets
-from tasks.operations.monitoring.verification import HEALTH_OK
+lazy from tasks.operations.monitoring.files import monitoring_host
+lazy from tasks.operations.monitoring.tasks import read_prometheus_cert_expiry, read_scrape_targets
+lazy from tasks.operations.monitoring.verification import HEALTH_OK
 
 
 def monitoring_findings(observation: Observation) -> list[Finding]:

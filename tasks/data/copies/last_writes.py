@@ -23,17 +23,17 @@ from tasks.base.messages import Message
 from tasks.base.output.progress import emit
 from tasks.data.copies.data_copy import DataCopy
 from tasks.data.copies.loss import LoggedWrites, LogObstacle, UnreadCopy
-from tasks.data.copies.restore_choice import RestoreSurvey
 from tasks.data.snapshots.database.bolt_file import BoltFile
 from tasks.data.snapshots.database.contents import append_checksum
 from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.replay.log_tail import LogTail, read_logged_writes
-from tasks.data.snapshots.replay.scratch_member import replay_log
 from tasks.data.snapshots.replay.selection import Replay
 from tasks.errors import EtcdFlowsError, SnapshotDamaged
 from tasks.machines.etcd.startup import TemporaryMemberFailed
 from tasks.machines.install.actions import is_test_write
 from tasks.machines.releases.etcd_tools import ensure_local_etcd_binaries, release_for_snapshot
+lazy from tasks.data.copies.restore_choice import RestoreSurvey
+lazy from tasks.data.snapshots.replay.scratch_member import replay_log
 
 
 class LogPosition(NamedTuple):

@@ -34,16 +34,16 @@ from tasks.data.copies.hash_readers import read_comparable_hash
 from tasks.data.copies.host_copies import RunningMembers, describe_members, describe_read_data_dir, read_running_members
 from tasks.data.copies.marks import make_difference_mark, make_uncompared_pin_mark
 from tasks.data.copies.missing_data import MissingData
-from tasks.data.copies.preserve import preserve_database
 from tasks.data.copies.stored_copies import describe_entry, list_stored_copies
 from tasks.data.copies.survey import CopySurvey
-from tasks.data.snapshots.capture.data_dir_reader import DataDirReader
 from tasks.data.snapshots.catalog import Catalog, CatalogEntry, find_named_snapshot
 from tasks.data.snapshots.database.file import Database
 from tasks.data.snapshots.repository import open_repository
 from tasks.errors import EtcdFlowsError, InputError, Refused, SnapshotDamaged, StoreError, raise_if_errors
 from tasks.machines.install.identity import find_cluster_uuid
 from tasks.machines.plans.model import PreviousDataVerdict, StoredDataDir
+lazy from tasks.data.copies.preserve import preserve_database
+lazy from tasks.data.snapshots.capture.data_dir_reader import DataDirReader
 
 _REASON = "data that is no longer in use, from {}"
 _VERDICTS: dict[Containment, PreviousDataVerdict] = {

@@ -35,10 +35,8 @@ from tasks.errors import (
 )
 from tasks.machines.etcd.connection import REQUEST_TIMEOUT_SECONDS, MemberConnection
 from tasks.machines.etcd.errors import check_login_accepted, is_auth_error
-from tasks.machines.etcd.etcdctl import EtcdctlConnection, find_own_member_facts, read_member_facts
 from tasks.machines.etcd.failover import MemberClients
 from tasks.machines.etcd.members import MemberStatus, find_loopback_address, with_running_settings
-from tasks.machines.etcd.not_installed import check_etcd_installed
 from tasks.machines.etcd.ranking import (
     RankedMember,
     find_members_with_other_writes,
@@ -49,10 +47,12 @@ from tasks.machines.etcd.ranking import (
 from tasks.machines.parallel import ErrorsByHost, collect_results, start_in_daemon_thread
 from tasks.machines.pki.client import check_client_cert_not_expired, get_operator_client_files
 from tasks.machines.pki.tls_files import check_tls_files
-from tasks.machines.ssh.link_speed import is_worth_compressing
-from tasks.machines.ssh.shell import ScriptGuard, Shell
-from tasks.machines.ssh.tunnel import open_ssh_tunnel
 lazy from tasks.machines.etcd.client import EtcdClient, connect_etcd
+lazy from tasks.machines.etcd.etcdctl import EtcdctlConnection, find_own_member_facts, read_member_facts
+lazy from tasks.machines.etcd.not_installed import check_etcd_installed
+lazy from tasks.machines.ssh.link_speed import is_worth_compressing
+lazy from tasks.machines.ssh.shell import ScriptGuard, Shell
+lazy from tasks.machines.ssh.tunnel import open_ssh_tunnel
 
 MemberAddress = Host | MemberEndpoint
 CaptureMethod = Literal["stream", "host"]

@@ -30,7 +30,7 @@ from tasks.machines.pki.certificates import (
     operator_cert_spec,
     parse_pem_certificates,
 )
-from tasks.machines.pki.member_key_pair import replace_with_member_key_pair
+lazy from tasks.machines.pki.member_key_pair import replace_with_member_key_pair
 
 CLIENT_CERT_RENEW_BEFORE = timedelta(days=30)
 

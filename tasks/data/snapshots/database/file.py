@@ -40,12 +40,12 @@ from tasks.errors import HostError, InputError, SnapshotDamaged, SnapshotError
 from tasks.machines.etcd.connect import find_reachable_members
 from tasks.machines.etcd.members import HashKV
 from tasks.machines.install.data_dir_listing import DataDirListing
-from tasks.machines.install.download import fetch_worker_tools
 from tasks.machines.parallel import ContextThreadPool
 from tasks.machines.releases.etcd_tools import LocalEtcdBinaries
 from tasks.machines.timelines.record import Timeline
 lazy from tasks.data.snapshots.segments.rebuild import write_compacted_copy
 lazy from tasks.machines.etcd.client import EtcdClient
+lazy from tasks.machines.install.download import fetch_worker_tools
 
 #: Why a data directory gave only a part of its writes. ``no-database``: the log is not that of the database.
 DataDirProblem = Literal["damaged", "no-database", "damaged-log", "no-log"]
