@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, closing, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from functools import cache
 from typing import Any
 from urllib.parse import quote, urlencode, urlsplit
 
@@ -16,6 +17,7 @@ lazy import boto3.session
 lazy import botocore.session
 lazy from botocore.config import Config
 lazy from botocore.exceptions import ClientError
+lazy from botocore.loaders import create_loader
 lazy from botocore.utils import parse_timestamp
 
 from tasks.base.config.secrets import resolve_secret
@@ -32,6 +34,8 @@ _USED_SERVICES = frozenset({"s3", "sts", "sso", "portal.sso", "oidc"})
 _MAX_CONNECTIONS = 16  # maximum kept open: three parts of each of several uploads, or the catalog's parallel reads
 #: The key under which a response with lifecycle rules has its XML: boto3 drops all elements of Google's rules.
 RAW_BODY = "RawBody"
+#: Stores are opened at the same time, and each of their threads would create the loader.
+_LOADER_LOCK = threading.Lock()
 
 
 def read_s3_credentials(settings: S3Settings) -> dict[str, str]:
@@ -63,8 +67,9 @@ def make_s3_client(settings: S3Settings, credentials: dict[str, str]) -> Any:
     """
     botocore_session = botocore.session.Session(profile=settings.profile)
     botocore_session.get_component("response_parser_factory").set_parser_defaults(timestamp_parser=parse_s3_timestamp)
-    _forget_other_services(botocore_session)
     session = boto3.session.Session(botocore_session=botocore_session, region_name=settings.region)
+    with _LOADER_LOCK:
+        botocore_session.register_component("data_loader", _create_shared_loader())
     uses_tls = settings.endpoint is None or settings.endpoint.startswith("https")
     config = Config(
         signature_version="s3v4",
@@ -102,12 +107,18 @@ def _replace_checksums_by_md5(request: Any, **_event: Any) -> None:
         request.headers["Content-MD5"] = encode_checksum_header(md5_digest(request.data))
 
 
-def _forget_other_services(session: Any) -> None:
-    """Drop the endpoints of some 300 other AWS services, which botocore would keep in memory: 4 MB."""
-    for partition in session.get_component("data_loader").load_data("endpoints")["partitions"]:
+@cache
+def _create_shared_loader() -> Any:
+    """The descriptions of the API, for all clients: each session would parse them again, for 0.15 CPU-seconds.
+
+    The endpoints of some 300 other AWS services are dropped, which botocore would keep in memory: 4 MB.
+    """
+    loader = create_loader()
+    for partition in loader.load_data("endpoints")["partitions"]:
         services = partition["services"]
         for name in services.keys() - _USED_SERVICES:
             del services[name]
+    return loader
 
 
 def parse_s3_timestamp(value: Any) -> datetime:
