@@ -11,7 +11,7 @@ from tasks.base.config.release import NEWEST_ETCD_VERSIONS
 from tests.support.cli.cluster_cli import ROOT, ClusterCli
 from tests.support.skips import NOT_RUN
 
-_RELEASE_COMMITS = {"0.1.0": "f908d33c", "0.2.0": "808fa645"}
+_RELEASE_COMMITS = {"0.1.0": "f908d33c", "0.2.0": "808fa645", "0.3.0": "916b3f09"}
 
 
 def extract_release(version: str, directory: Path, *paths: str) -> Path:
