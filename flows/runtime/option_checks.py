@@ -54,7 +54,8 @@ def check_override_names(options: FlowOptions) -> None:
         for word in getattr(options, declared.name):
             if word not in known:
                 similar_names = difflib.get_close_matches(word.lower(), known, 1)
-                remedy = f"did you mean {similar_names[0]}?" if similar_names else "use the name shown in the refusal"
+                no_match = "omit it: a check that refuses the run shows its name"
+                remedy = f"did you mean {similar_names[0]}?" if similar_names else no_match
                 raise InputError(
                     f"there is no safety check {word!r}; the ones that you can override are: {', '.join(known)}",
                     remedy=remedy,

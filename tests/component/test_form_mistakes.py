@@ -11,7 +11,7 @@ import pytest
 
 from flows.declarations import FLOWS
 from flows.declarations.backups import DisasterRestore, RestoreDrill, RestoreKeys, VerifySnapshots
-from flows.declarations.clusters import BootstrapCluster, RemoveMember
+from flows.declarations.clusters import BootstrapCluster, CheckCluster, RemoveMember, ReplaceMember
 from flows.declarations.deployments import DEFAULT_WORK_POOL
 from flows.declarations.options import FlowOption, FlowOptions, format_field_title
 from flows.runtime.cluster_flow import get_direct_flow
@@ -28,8 +28,14 @@ pytestmark = pytest.mark.component
 
 #: Any text is right in these; a wrong confirmation has tests of its own.
 FREE_TEXTS = ("reason", "requested_by", "confirm")
-#: A typo, and what is left of a careless paste.
-WRONG_TEXTS = ("lastest", "before {yesterday} 100% ü/..", "two\nlines")
+TYPO = "lastest"
+#: Also what is left of a careless paste.
+WRONG_TEXTS = (TYPO, "before {yesterday} 100% ü/..", "two\nlines")
+#: No advice can contain their right values: paths, fingerprints, and what was lost or is to be removed.
+FIELDS_THAT_ONLY_THE_USER_KNOWS = (
+    *("file", "from_data_dir", "from_cluster", "trust_signers"),
+    *("undo", "undelete", "keys", "resources", "names", "apply", "remove"),
+)
 
 #: A flow, and the values in its fields.
 Form = tuple[type[FlowOptions], dict[str, Any]]
@@ -135,16 +141,57 @@ def test_a_wrong_scratch_directory_is_bad_input(declaration: type[FlowOptions]) 
 
 def type_advice(advice: str, declaration: type[FlowOptions], values: dict[str, Any]) -> Form:
     """Fill in the form that the first suggestion in a text names, with nothing but what the text says."""
+    wrong_field = next((name for name, value in values.items() if value in (TYPO, [TYPO])), [*values][-1])
+    if advice.startswith("omit "):
+        return declaration, {name: value for name, value in values.items() if name != wrong_field}
     if named := re.search(r"deployment ([\w-]+)/\S+ with ([^`]+)", advice):
         declaration, values, advice = next(flow for flow in FLOWS if flow.flow.name == named[1]), {}, named[2]
     options = {format_field_title(option.name): option for option in declaration.options()}
     titles = "|".join(options)
     typed = re.findall(rf'({titles}): ("[^"]+"|[^\s,;]+)', advice) or re.findall(rf""""({titles})" \(('')""", advice)
-    if not (named or typed):  # another value for the field that was filled in last
-        suggestion = re.search(r"(?:write|use|specify) ('[^']+'|latest|\d{8}T[\w-]+)", advice)
+    if not (named or typed):  # another value for the field with the typo, or that was filled in last
+        suggestion = re.search(r"(?:write|use|specify) (?:one of ([\w-]+)|('[^']+'|latest|\d{8}T[\w-]+))", advice)
         assert suggestion, f"there is nothing to type: {advice}"
-        typed = [(format_field_title([*values][-1]), suggestion[1])]
+        typed = [(format_field_title(wrong_field), suggestion[1] or suggestion[2])]
     return declaration, values | {options[title].name: make_value(options[title], text) for title, text in typed}
+
+
+def follow_advice(declaration: type[FlowOptions], values: dict[str, Any]) -> list[str]:
+    """Submit a form, and type the advice of each refusal until a run succeeds; return that advice."""
+    followed = list[str]()
+    while True:
+        try:
+            with FormRun():
+                run_form(declaration, values)
+        except (InputError, Refused) as error:
+            deployed = DeployedCluster(CLUSTER, DEFAULT_WORK_POOL, declaration.flow.name)
+            advice = deployed.format_message(error.remedy or "")
+        else:
+            return followed
+        assert advice not in followed, f"the advice goes round in a circle: {followed}"
+        followed.append(advice)
+        declaration, values = type_advice(advice, declaration, values)
+
+
+# Extended: the next test follows one piece of advice of each kind.
+@pytest.mark.extended
+@pytest.mark.usefixtures("site")
+@pytest.mark.parametrize(
+    ("declaration", "option"),
+    [
+        pytest.param(declaration, option, id=f"{declaration.flow.name}-{option.name}")
+        for declaration in FLOWS
+        # The site's only member can't be replaced, and a worker's check needs Prefect's server.
+        if declaration not in (ReplaceMember, CheckCluster)
+        for option in list_text_options(declaration)
+        if option.name not in FIELDS_THAT_ONLY_THE_USER_KNOWS
+    ],
+)
+def test_the_advice_for_a_typo_in_any_field_leads_to_a_run_that_succeeds(
+    declaration: type[FlowOptions], option: FlowOption
+) -> None:
+    others = {name: value for name, value in fill_required_fields(declaration).items() if name != option.name}
+    follow_advice(declaration, others | {option.name: make_value(option, TYPO)})
 
 
 @pytest.mark.usefixtures("site")
@@ -156,27 +203,15 @@ def type_advice(advice: str, declaration: type[FlowOptions], values: dict[str, A
         (DisasterRestore, {"plan_only": True}),
         (RestoreKeys, {"plan_only": True, "prefixes": ["/"]}),
         (RestoreKeys, {"plan_only": True, "snapshot": "latest"}),
-        (VerifySnapshots, {"snapshots": ["lastest"]}),
+        (VerifySnapshots, {"snapshots": [TYPO]}),
         (RestoreDrill, {"snapshot": "NOW"}),
     ],
 )
 def test_advice_that_is_typed_as_it_stands_leads_to_a_run_that_succeeds(
     declaration: type[FlowOptions], values: dict[str, Any]
 ) -> None:
-    now, followed = f"{datetime.now(UTC):%F %T}", list[str]()
-    values = {name: now if value == "NOW" else value for name, value in values.items()}
-    while True:
-        try:
-            with FormRun():
-                run_form(declaration, values)
-            break
-        except (InputError, Refused) as error:
-            deployed = DeployedCluster(CLUSTER, DEFAULT_WORK_POOL, declaration.flow.name)
-            advice = deployed.format_message(error.remedy or "")
-        assert advice not in followed, f"the advice goes round in a circle: {followed}"
-        followed.append(advice)
-        declaration, values = type_advice(advice, declaration, values)
-    assert followed
+    now = f"{datetime.now(UTC):%F %T}"
+    assert follow_advice(declaration, {name: now if value == "NOW" else value for name, value in values.items()})
 
 
 def test_the_advice_for_all_keys_restores_them_when_it_is_typed_as_it_stands(site: DemoSite) -> None:

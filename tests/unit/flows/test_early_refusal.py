@@ -13,7 +13,7 @@ from tasks.errors import EtcdFlowsError
 
 HOSTS = "name: prod-a\nhosts: [{name: etcd-01, address: 192.0.2.11}]\npki: {state_dir: ./state}\n"
 STORE = "snapshots: {stores: [{name: local, directory: .}]}\n"
-NONE, UNKNOWN = "no store for snapshots is configured", "the cluster file has no store 'away'; it has local"
+NONE, UNKNOWN = "no store for snapshots is configured", "the cluster file has no store 'away'"
 
 
 @pytest.mark.parametrize(

@@ -34,8 +34,9 @@ def test_a_selection_has_only_its_stores_and_refuses_an_unknown_one(tmp_path: Pa
     with open_repository(make_cluster(tmp_path)) as repository:
         selected = repository.select(["nas"])
         assert [*selected.stores] == [catalog.store for catalog in selected.catalogs] == ["nas"]
-        with pytest.raises(InputError, match="no store 'nfs'; it has local, nas"):
+        with pytest.raises(InputError, match="no store 'nfs'") as refusal:
             repository.select(["nfs"])
+        assert refusal.value.remedy == "use one of local, nas"
 
 
 def test_a_named_store_needs_no_library_of_another_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

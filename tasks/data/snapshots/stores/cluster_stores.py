@@ -42,10 +42,7 @@ def check_store_names(stores: Collection[str], names: Iterable[str]) -> None:
         )
     for name in names:
         if name not in stores:
-            raise InputError(
-                f"the cluster file has no store {name[:60]!r}; it has {', '.join(stores)}",
-                remedy="use one of these",
-            )
+            raise InputError(f"the cluster file has no store {name[:60]!r}", remedy=f"use one of {', '.join(stores)}")
 
 
 def run_on_stores[T](
