@@ -46,6 +46,9 @@ def scraped(
     directory = tmp_path_factory.mktemp("prometheus")
     short = {"./operator}": "./operator, leaf_days: 20, ca_days: 100}"}
     with scraped_loopback_cluster(server, etcd_release_dir, directory, _AT_ONCE, short) as scraped_cluster:
+        # With the defaults, the file would look like a copy from before these settings.
+        file = scraped_cluster.members.file
+        file.write_text(file.read_text().replace("./operator}", "./operator, leaf_days: 400, ca_days: 4000}"))
         yield scraped_cluster
 
 

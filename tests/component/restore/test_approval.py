@@ -12,6 +12,7 @@ from flows.reports.restore import RestoreReport
 from flows.runtime import approval
 from flows.runtime.approval_model import Approval, ApprovalNeeded, ApprovalRequest
 from flows.runtime.cluster_flow import get_direct_flow
+from tasks.base.run import Run
 from tasks.data.cluster.inspect import inspect_cluster
 from tests.lab.releases import VERSIONS
 from tests.support.etcd.loopback import NAMES, run_loopback_cluster
@@ -19,15 +20,23 @@ from tests.support.etcd.loopback import NAMES, run_loopback_cluster
 pytestmark = [pytest.mark.component, pytest.mark.extended]  # a cluster of its own
 
 
+class DeployedRun(Run):
+    """Only a run of a deployment can wait for approval."""
+
+    deployed = True
+
+
 @pytest.mark.parametrize("is_running", [True, False], ids=["running", "stopped"])
 def test_one_approval_is_enough_and_the_survivor_is_compared(
     etcd_release_dir: Path, monkeypatch: pytest.MonkeyPatch, is_running: bool
 ) -> None:
     with run_loopback_cluster(etcd_release_dir, VERSIONS[0], {}) as members:
+        monkeypatch.setenv("ETCD_FLOWS_CLUSTERS", str(members.root))
 
         def attempt_restore(request: ApprovalRequest) -> RestoreReport:
             monkeypatch.setattr(approval, "build_approval_request", lambda *_options: request)
-            return get_direct_flow(disaster_restore)(str(members.file), DisasterRestore())
+            with DeployedRun():
+                return get_direct_flow(disaster_restore).run("demo", DisasterRestore())
 
         members.run("snapshot-backup")
         members.etcdctl(NAMES[0], "put data newest")
@@ -53,10 +62,12 @@ def test_one_approval_is_enough_although_clients_write_meanwhile(
     etcd_release_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with run_loopback_cluster(etcd_release_dir, VERSIONS[0], {}) as members:
+        monkeypatch.setenv("ETCD_FLOWS_CLUSTERS", str(members.root))
 
         def attempt_restore(request: ApprovalRequest) -> RestoreReport:
             monkeypatch.setattr(approval, "build_approval_request", lambda *_options: request)
-            return get_direct_flow(disaster_restore)(str(members.file), DisasterRestore(snapshot="latest"))
+            with DeployedRun():
+                return get_direct_flow(disaster_restore).run("demo", DisasterRestore(snapshot="latest"))
 
         members.run("snapshot-backup")
         with pytest.raises(ApprovalNeeded) as suspension:

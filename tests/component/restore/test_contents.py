@@ -10,6 +10,7 @@ import pytest
 
 from deployments.cli.commands import demo
 from tasks.machines.etcd.client import EtcdClient, connect_etcd
+from tasks.machines.etcd.members import WITNESS_TTL_SECONDS
 from tests.lab.releases import VERSIONS
 from tests.lab.system import wait_until
 from tests.support.cli.fork_server import FORK_SERVER
@@ -67,7 +68,11 @@ def test_short_leases_and_the_nospace_alarm_are_not_restored(members: LoopbackCl
     assert lost["last_revision"] - result["restored"]["revision"] in (50, 51)  # the leader's lease may have ended
     for name in NAMES:
         assert members.etcdctl(name, "get '' --prefix --keys-only").split() == ["/certificates/a", "kept"]
-    assert len(json.loads(members.etcdctl(NAMES[0], "lease list -w json"))["leases"]) == 1
+    leases = members.etcdctl(NAMES[0], "lease list").splitlines()[1:]
+    ttls = [
+        json.loads(members.etcdctl(NAMES[0], f"lease timetolive {lease} -w json"))["granted-ttl"] for lease in leases
+    ]
+    assert sorted(ttls) == [90_000, WITNESS_TTL_SECONDS]  # the second is of the backup of the restored data
     assert members.etcdctl(NAMES[0], "alarm list") == ""
 
 

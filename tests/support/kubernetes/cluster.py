@@ -60,8 +60,11 @@ class KubernetesCluster:
         with run_api_server(self.options, directory) as second:
             check = "/readyz/poststarthook/start-service-ip-repair-controllers"
             wait_until("the allocations are compared", lambda: second.client.get(check).is_success, 60)
-        logs = [(path / "apiserver.log").read_text() for path in (self.api.directory, directory)]
-        complaints = [line for log in logs for line in log.splitlines() if _ALLOCATOR_COMPLAINT.search(line)]
+        first_log, second_log = ((path / "apiserver.log").read_text() for path in (self.api.directory, directory))
+        # A value is reserved before its Service is written, so the first one may look in between. If the value stays
+        # without a Service, the second one reports it.
+        lines = [*(line for line in first_log.splitlines() if "may have leaked" not in line), *second_log.splitlines()]
+        complaints = [line for line in lines if _ALLOCATOR_COMPLAINT.search(line)]
         return [line for line in complaints if not self._is_refuted(line)]
 
     def _is_refuted(self, complaint: str) -> bool:
