@@ -19,7 +19,7 @@ from tasks.base.config.release import DEFAULT_ETCD_VERSION, RELEASES_VARIABLE, R
 from tasks.errors import ReleaseError
 from tasks.machines.releases.etcd_tools import fetch_etcd_release, worker_arch
 from tasks.machines.releases.etcd_versions import ETCD_BINARIES
-from tests.lab.system import wait_until
+from tests.lab.system import run_outside_lab, wait_until
 from tests.support.ci.wheel import install_from_readme
 from tests.support.prefect.links import check_links
 from tests.support.skips import NOT_RUN
@@ -150,7 +150,7 @@ def test_the_demo_shows_all_steps_briefly_with_a_current_etcd(etcd_release_dir: 
 def test_without_a_download_the_demo_runs_with_the_etcd_of_debian(tmp_path: Path) -> None:
     if not Path("/usr/share/keyrings/debian-archive-keyring.gpg").is_file() or shutil.which("etcd"):
         pytest.skip(f"{NOT_RUN}this needs Debian without an installed etcd")
-    output = _run_demo(tmp_path / "no-mirror")
+    output = run_outside_lab(lambda: _run_demo(tmp_path / "no-mirror"))
     assert output.count("no-mirror does not exist") == 1
     assert "the etcd of Debian" in output
     assert re.findall(r"--accept (\S+)", output) == ["same-disk"]

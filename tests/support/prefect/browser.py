@@ -129,7 +129,8 @@ class PrefectUi:
             else:
                 self.page.get_by_label(f"{title} (Optional)", exact=True).fill(value)
         self.page.get_by_role("button", name="Submit").click()
-        self.page.get_by_role("button", name="View run").click()
+        # The button is in a note that fades after seconds; on a busy machine, a click would wait until it is gone.
+        self.page.get_by_role("button", name="View run").dispatch_event("click")
         self.page.wait_for_url("**/runs/flow-run/**")
 
     @property
