@@ -30,7 +30,7 @@ from tasks.data.copies.containment import Purpose, contains
 from tasks.data.copies.inventory import Inventory
 from tasks.data.copies.retention_rules import RetentionCandidate, decide_retention
 from tasks.data.copies.stored_copies import list_stored_copies
-from tasks.data.copies.witnesses import find_uncompared_ids
+from tasks.data.copies.witnesses import find_uncompared_ids, find_witnessed_ids
 from tasks.data.snapshots.catalog import Catalog, IgnoredManifest
 from tasks.data.snapshots.verify.drills import DrillRecord
 
@@ -144,27 +144,32 @@ def _find_ends_of_histories(catalog: Catalog, inventory: Inventory) -> Iterator[
 def _find_heads_and_evidence(
     views: Sequence[Sequence[Catalog]], removable_ids: Sequence[str], now: datetime
 ) -> set[str]:
-    """Return those of the snapshots without which an inventory would have other heads, or other differences.
+    """Return those of the snapshots without which an inventory would have other heads, differences or witnesses.
+
+    The witnesses of backups that a confirmation has given up are revoked, so those backups must not count again.
 
     Args:
         removable_ids: The snapshots' ids, in the order in which they are given up.
     """
 
-    def list_what_counts(without_ids: Collection[str]) -> list[tuple[set[CopyId], set[str]]]:
-        results = []
+    def list_what_counts(without_ids: Collection[str]) -> tuple[list[tuple[set[CopyId], set[str]]], set[str]]:
+        results, witnessed_ids = [], set[str]()
         for catalogs in views:
             remaining = [replace(catalog, objects={}).without_snapshots(without_ids) for catalog in catalogs]
-            inventory = list_stored_copies(remaining).take_inventory(now)
+            stored = list_stored_copies(remaining)
+            inventory = stored.take_inventory(now)
             results.append(({head.name for head in inventory.heads}, set(_find_undecided_differences(inventory))))
-        return results
+            witnessed_ids |= find_witnessed_ids(inventory, stored)
+        return results, witnessed_ids
 
     if not removable_ids:
         return set()
-    expected = list_what_counts(())
+    expected, known_witnessed_ids = list_what_counts(())
     removed_ids, groups = set[str](), [removable_ids]
     while groups:  # usually, all can go at once; otherwise the group is halved until the needed ones are found
         group = groups.pop()
-        if list_what_counts({*removed_ids, *group}) == expected:
+        results, witnessed_ids = list_what_counts({*removed_ids, *group})
+        if results == expected and witnessed_ids <= known_witnessed_ids:
             removed_ids.update(group)
         elif len(group) > 1:
             groups += [group[len(group) // 2 :], group[: len(group) // 2]]

@@ -78,6 +78,12 @@ def find_uncompared_ids(inventory: Inventory, stored: StoredCopies, now: datetim
             yield earlier.name
 
 
+def find_witnessed_ids(inventory: Inventory, stored: StoredCopies) -> set[str]:
+    """Return the backups whose own witness a cluster of their timeline has to have."""
+    backups = _list_backups(inventory)
+    return {backup.name for backup in backups if backup.witness_lease and not _find_continuation(backup, stored)}
+
+
 def _list_backups(inventory: Inventory) -> list[DataCopy]:
     """Those that the operator has not given up, the newest first."""
     backups = (copy for copy in inventory.undecided if copy.kind == "backup" and not copy.is_replayed)

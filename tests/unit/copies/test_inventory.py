@@ -376,6 +376,7 @@ def test_the_witnesses_show_every_reset_without_a_hash_or_a_lower_revision(
 
 
 @given(events_of(OWN_EVENTS))
+@example([*4 * [("write", 0)], ("back_up", 0), ("confirm", 0), ("back_up", 0), ("prune", 0)])
 def test_the_witnesses_raise_no_false_alarm_and_one_is_left(events: list[Event]) -> None:
     history = TimelineHistory(has_hashes=False, has_leases=True)
     for event in events:
