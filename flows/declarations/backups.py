@@ -356,7 +356,7 @@ class RestoreKeys(FlowOptions):
         if self.plan_only and self.apply:
             raise InputError(
                 Message(Options("--plan"), " and ", Options("--apply"), " exclude each other"),
-                remedy=Message("omit ", Options("--plan"), " to apply the saved plan"),
+                remedy=Message("to only see a plan, omit ", Options("--apply")),
             )
         plan_overrides = {Override.OLD_ENCRYPTION_KEY, Override.LEAVE_OUT_TAKEN}.intersection(self.accept)
         has_rules = self.on_conflict != "skip" or self.delete_extra or self.with_leased

@@ -34,7 +34,7 @@ WRONG_TEXTS = (TYPO, "before {yesterday} 100% ü/..", "two\nlines")
 #: No advice can contain their right values: paths, fingerprints, and what was lost or is to be removed.
 FIELDS_THAT_ONLY_THE_USER_KNOWS = (
     *("file", "from_data_dir", "from_cluster", "trust_signers"),
-    *("undo", "undelete", "keys", "resources", "names", "apply", "remove"),
+    *("undo", "undelete", "keys", "resources", "names", "apply", "remove", "dead"),
 )
 
 #: A flow, and the values in its fields.

@@ -62,7 +62,7 @@ def check_request(cluster: Cluster, request: RestoreRequest) -> None:
     for name in request.lost_hosts:
         if name not in names:
             message = Message(Options("--dead", name), ": the cluster file has no such member")
-            raise InputError(message, remedy=f"use one of {', '.join(names)}")
+            raise InputError(message, remedy=f"its members are {', '.join(names)}")
     if Override.NO_HOOKS not in request.accept:
         check_hook_secrets(cluster)
     check_store_configured(cluster, request.choice)
